@@ -16,6 +16,7 @@ use hyper_util::rt::TokioIo;
 use rustix::net::sockopt;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ServerConfig};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout;
@@ -32,6 +33,9 @@ const GONE_AFTER_MS: u32 = 45_000;
 const SECURED_WITHIN: Duration = Duration::from_secs(10);
 /// The first byte of a TLS connection. No HTTP request begins with it.
 const TLS_HANDSHAKE: u8 = 0x16;
+/// The byte that a member sends first, if the port that it connects to also serves clients. Neither TLS nor HTTP begins
+/// with it. It proves nothing: it only chooses the threads that serve the connection.
+const FROM_MEMBER: u8 = 0x01;
 
 /// `host:port`, where the host is a name, an IPv4 or a bracketed IPv6 address.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -167,6 +171,8 @@ pub struct ConnectOptions {
     pub keepalive_timeout: Duration,
     /// Encrypts the connection, and decides which servers to trust. `None`: it is not encrypted.
     pub tls: Option<Arc<ClientConfig>>,
+    /// Tells a port that also serves clients that this connection carries replication.
+    pub as_member: bool,
 }
 
 impl Default for ConnectOptions {
@@ -176,6 +182,7 @@ impl Default for ConnectOptions {
             keepalive_interval: Duration::from_secs(2),
             keepalive_timeout: Duration::from_secs(2),
             tls: None,
+            as_member: false,
         }
     }
 }
@@ -190,27 +197,52 @@ pub fn connect(address: &str, options: &ConnectOptions) -> Result<Channel, Addre
     })?;
     let endpoint = endpoint
         .connect_timeout(options.connect_timeout)
-        .tcp_nodelay(true)
         .http2_keep_alive_interval(options.keepalive_interval)
         .keep_alive_timeout(options.keepalive_timeout)
         .keep_alive_while_idle(true);
-    let Some(tls) = &options.tls else {
-        return Ok(endpoint.connect_lazy());
-    };
-    let tls = Arc::clone(tls);
-    let connector = tower::service_fn(move |_: http::Uri| connect_securely(address.clone(), Arc::clone(&tls)));
-    Ok(endpoint.connect_with_connector_lazy(connector))
+    let as_member = options.as_member;
+    Ok(match options.tls.clone() {
+        None if !as_member => endpoint.tcp_nodelay(true).connect_lazy(),
+        None => endpoint.connect_with_connector_lazy(tower::service_fn(move |_: http::Uri| {
+            let address = address.clone();
+            async move { open(&address, as_member).await.map(TokioIo::new) }
+        })),
+        Some(tls) => endpoint.connect_with_connector_lazy(tower::service_fn(move |_: http::Uri| {
+            open_securely(address.clone(), as_member, Arc::clone(&tls))
+        })),
+    })
 }
 
+type Secured = TokioIo<tokio_rustls::client::TlsStream<TcpStream>>;
+
 /// Connects to a server and agrees on keys with it.
-pub async fn connect_securely(
-    address: Address,
-    tls: Arc<ClientConfig>,
-) -> io::Result<TokioIo<tokio_rustls::client::TlsStream<TcpStream>>> {
+pub async fn connect_securely(address: Address, tls: Arc<ClientConfig>) -> io::Result<Secured> {
+    open_securely(address, false, tls).await
+}
+
+async fn open_securely(address: Address, as_member: bool, tls: Arc<ClientConfig>) -> io::Result<Secured> {
     let name = ServerName::try_from(address.host.clone()).map_err(io::Error::other)?;
-    let stream = TcpStream::connect((address.host(), address.port())).await?;
-    stream.set_nodelay(true)?;
+    let stream = open(&address, as_member).await?;
     Ok(TokioIo::new(TlsConnector::from(tls).connect(name, stream).await?))
+}
+
+async fn open(address: &Address, as_member: bool) -> io::Result<TcpStream> {
+    let mut stream = TcpStream::connect((address.host(), address.port())).await?;
+    stream.set_nodelay(true)?;
+    if as_member {
+        stream.write_u8(FROM_MEMBER).await?;
+    }
+    Ok(stream)
+}
+
+/// Waits for the first byte of an accepted connection, and removes it if it announces a member.
+pub(crate) async fn is_from_member(stream: &mut TcpStream) -> io::Result<bool> {
+    let mut first = [0];
+    stream.peek(&mut first).await?;
+    if first[0] == FROM_MEMBER {
+        stream.read_u8().await?;
+    }
+    Ok(first[0] == FROM_MEMBER)
 }
 
 /// Which connections a server accepts. If the configuration of TLS is replaced, connections that were accepted with the

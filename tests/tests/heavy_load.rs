@@ -1,6 +1,4 @@
-//! The first client connections share threads with the replication, so a member's maximum load must not make it look
-//! dead. When all connections shared these threads, members built without optimisation gave up their leader with twice
-//! as many clients as here, in five runs of five.
+//! Clients and members share a port, and the load of the clients must not make a member look dead.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

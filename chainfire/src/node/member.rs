@@ -87,6 +87,7 @@ impl Member {
             identity.cluster_id.clone(),
             tokio::runtime::Handle::current(),
             options.tls.clone(),
+            options.shares_port,
         ));
         let contact = Arc::new(LeaderContact::default());
         let (state, snapshots) = (opened.state, opened.machine.snapshots());

@@ -61,6 +61,8 @@ pub struct NodeOptions {
     pub disk_reserve_bytes: u64,
     /// Encrypts connections to other members. `None`: they are not encrypted.
     pub tls: Option<Arc<ClientConfig>>,
+    /// Whether the members serve clients and each other on one port, as [`Server`](crate::service::Server) does.
+    pub shares_port: bool,
 }
 
 /// How a directory without an identity gets one. A directory that already has an identity keeps it.

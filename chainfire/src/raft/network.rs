@@ -22,7 +22,7 @@ use super::terms;
 use crate::log::SyncGate;
 use crate::proto::{self, raft_client::RaftClient};
 use crate::state::State;
-use crate::transport;
+use crate::transport::{self, ConnectOptions};
 use crate::types::{LogId, MemberId, Peer, TypeConfig, Vote};
 
 /// The largest message between members. An entry is at most 4 MiB, and a call carries several of them.
@@ -42,7 +42,7 @@ pub struct Peers {
     cluster_id: String,
     connections: Mutex<HashMap<String, Connection>>,
     runtime: tokio::runtime::Handle,
-    tls: Option<Arc<ClientConfig>>,
+    options: ConnectOptions,
 }
 
 #[derive(Debug)]
@@ -52,13 +52,23 @@ struct Connection {
 }
 
 impl Peers {
-    /// Creates the pool. Its connections run on `runtime`.
-    pub fn new(cluster_id: String, runtime: tokio::runtime::Handle, tls: Option<Arc<ClientConfig>>) -> Self {
+    /// Creates the pool. Its connections run on `runtime`. `as_member`: the other members serve clients on the same port.
+    pub fn new(
+        cluster_id: String,
+        runtime: tokio::runtime::Handle,
+        tls: Option<Arc<ClientConfig>>,
+        as_member: bool,
+    ) -> Self {
         Self {
             cluster_id,
             connections: Mutex::default(),
             runtime,
-            tls,
+            options: ConnectOptions {
+                connect_timeout: CONNECT_DEADLINE,
+                tls,
+                as_member,
+                ..ConnectOptions::default()
+            },
         }
     }
 
@@ -73,12 +83,8 @@ impl Peers {
             return Ok(connection.channel.clone());
         }
         let _inside = self.runtime.enter();
-        let options = transport::ConnectOptions {
-            connect_timeout: CONNECT_DEADLINE,
-            tls: self.tls.clone(),
-            ..transport::ConnectOptions::default()
-        };
-        let channel = transport::connect(address, &options).map_err(|error| Status::unavailable(error.to_string()))?;
+        let channel =
+            transport::connect(address, &self.options).map_err(|error| Status::unavailable(error.to_string()))?;
         let connection = Connection {
             channel: channel.clone(),
             made: Instant::now(),

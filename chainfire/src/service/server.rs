@@ -1,5 +1,8 @@
 //! All services of a member on one port: gRPC, health, reflection (v1 and v1alpha) and, for plain HTTP,
 //! `/metrics`.
+//!
+//! The threads of replication accept the connections, and keep those of other members. All others go to the threads of
+//! clients. So no heartbeat waits behind the calls of clients, not even on a new connection.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -17,8 +20,9 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tonic::service::Routes;
 use tonic::transport::server::TcpConnectInfo;
 use tonic_health::ServingStatus;
@@ -66,15 +70,24 @@ pub struct Server {
 }
 
 impl Server {
-    /// Listens on an address and serves a node until [`stop`](Self::stop).
+    /// Listens on an address and serves a node until [`stop`](Self::stop). Clients are served on the current runtime.
     pub async fn start(node: Node, listen: &str, accepts: Accepts) -> Result<Self, ServerError> {
         let listener = transport::bind(listen).await?;
         let address = listener.local_addr()?;
         let stop = CancellationToken::new();
         let clients = node.options().limits.clients;
-        let app = router(node, &stop).await?;
-        let serving = serve_connections(listener.into_inner(), accepts, app, clients, stop.clone());
-        let accepting = tokio::spawn(serving);
+        let replication = node.replication().clone();
+        let port = Port {
+            accepts,
+            app: router(node, &stop).await?,
+            clients,
+            patience: PATIENCE,
+            client_threads: Some(Handle::current()),
+        };
+        // A socket is watched by the runtime in which it is created.
+        let _inside = replication.enter();
+        let listener = TcpListener::from_std(listener.into_inner().into_std()?)?;
+        let accepting = replication.spawn(port.serve(listener, stop.clone()));
         Ok(Self {
             address,
             stop,
@@ -163,81 +176,124 @@ pub async fn serve_connections(
     clients: usize,
     stop: CancellationToken,
 ) {
-    serve_patiently(listener, accepts, app, clients, stop, PATIENCE).await;
-}
-
-pub(super) async fn serve_patiently(
-    listener: TcpListener,
-    accepts: Accepts,
-    app: axum::Router,
-    clients: usize,
-    stop: CancellationToken,
-    patience: Patience,
-) {
-    let tasks = TaskTracker::new();
-    let mut connections = Connections::new(clients);
-    let refusal = over_limit(clients);
-    loop {
-        let accepted = tokio::select! {
-            () = stop.cancelled() => break,
-            accepted = listener.accept() => accepted,
-        };
-        let (stream, peer) = match accepted {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                // The process is probably out of file descriptors: wait until a connection ends.
-                tracing::warn!(%error, "a connection cannot be accepted");
-                tokio::time::sleep(Duration::from_millis(50)).await;
-                continue;
-            }
-        };
-        let admitted = connections.admit(&stop);
-        let (service, longest) = match admitted {
-            Some(_) => (app.clone(), Duration::MAX),
-            None => (refusal.clone(), REFUSE_WITHIN),
-        };
-        let connection = admitted.unwrap_or_else(|| Arc::new(Connection::new(&stop)));
-        let accepts = accepts.clone();
-        let serving = async move {
-            let serving = serve_connection(stream, peer, &accepts, service, &connection, patience);
-            if let Ok(Err(error)) = tokio::time::timeout(longest, serving).await {
-                tracing::debug!(error, "a connection ended");
-            }
-        };
-        tasks.spawn(serving);
-    }
-    tasks.close();
-    if tokio::time::timeout(DRAIN_DEADLINE, tasks.wait()).await.is_err() {
-        tracing::warn!("some connections did not end in time");
-    }
-}
-
-/// Serves one connection to its end.
-async fn serve_connection(
-    stream: TcpStream,
-    peer: SocketAddr,
-    accepts: &Accepts,
-    app: axum::Router,
-    connection: &Arc<Connection>,
-    patience: Patience,
-) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    transport::tune(&stream);
-    // A peer that sends nothing must not keep a slot that is needed, nor delay a stop.
-    let (stream, remote) = tokio::select! {
-        biased;
-        secured = accepts.secure(stream, peer) => secured?,
-        () = connection.close.cancelled() => return Ok(()),
+    let port = Port {
+        accepts,
+        app,
+        clients,
+        patience: PATIENCE,
+        client_threads: None,
     };
-    match stream {
-        Accepted::Plain(stream) => serve_stream(stream, remote, app, connection, patience).await,
-        Accepted::Tls(stream, tls) => tokio::select! {
-            served = serve_stream(*stream, remote, app, connection, patience) => served,
-            () = async {
-                accepts.replaced(&tls).await;
-                connection.close.cancel();
-                tokio::time::sleep(REPLACED_WITHIN).await;
-            } => Ok(()),
-        },
+    port.serve(listener, stop).await;
+}
+
+/// How the connections of a listener are served.
+#[derive(Clone)]
+pub(super) struct Port {
+    pub accepts: Accepts,
+    pub app: axum::Router,
+    pub clients: usize,
+    pub patience: Patience,
+    /// Serves the connections that do not come from members. `None`: the runtime that accepts serves all.
+    pub client_threads: Option<Handle>,
+}
+
+type ConnectionError = Box<dyn std::error::Error + Send + Sync>;
+
+impl Port {
+    pub async fn serve(self, listener: TcpListener, stop: CancellationToken) {
+        let tasks = TaskTracker::new();
+        let mut connections = Connections::new(self.clients);
+        let refusal = Self {
+            app: over_limit(self.clients),
+            ..self.clone()
+        };
+        loop {
+            let accepted = tokio::select! {
+                () = stop.cancelled() => break,
+                accepted = listener.accept() => accepted,
+            };
+            let (stream, peer) = match accepted {
+                Ok(accepted) => accepted,
+                Err(error) => {
+                    // The process is probably out of file descriptors: wait until a connection ends.
+                    tracing::warn!(%error, "a connection cannot be accepted");
+                    tokio::time::sleep(Duration::from_millis(50)).await;
+                    continue;
+                }
+            };
+            let admitted = connections.admit(&stop);
+            let (port, longest) = match admitted {
+                Some(_) => (self.clone(), Duration::MAX),
+                None => (refusal.clone(), REFUSE_WITHIN),
+            };
+            let connection = admitted.unwrap_or_else(|| Arc::new(Connection::new(&stop)));
+            tasks.spawn(async move {
+                let serving = port.serve_on_its_threads(stream, peer, connection);
+                if let Ok(Err(error)) = tokio::time::timeout(longest, serving).await {
+                    tracing::debug!(error, "a connection ended");
+                }
+            });
+        }
+        tasks.close();
+        if tokio::time::timeout(DRAIN_DEADLINE, tasks.wait()).await.is_err() {
+            tracing::warn!("some connections did not end in time");
+        }
+    }
+
+    async fn serve_on_its_threads(
+        self,
+        mut stream: TcpStream,
+        peer: SocketAddr,
+        connection: Arc<Connection>,
+    ) -> Result<(), ConnectionError> {
+        transport::tune(&stream);
+        let Some(client_threads) = self.client_threads.clone() else {
+            return self.serve_connection(stream, peer, &connection).await;
+        };
+        let is_from_member = tokio::select! {
+            biased;
+            first = transport::is_from_member(&mut stream) => first?,
+            () = connection.close.cancelled() => return Ok(()),
+            () = connection.is_left(self.patience) => return Ok(()),
+        };
+        if is_from_member {
+            return self.serve_connection(stream, peer, &connection).await;
+        }
+        let stream = stream.into_std()?;
+        let serving = async move {
+            self.serve_connection(TcpStream::from_std(stream)?, peer, &connection)
+                .await
+        };
+        AbortOnDropHandle::new(client_threads.spawn(serving)).await?
+    }
+
+    /// Serves one connection to its end.
+    async fn serve_connection(
+        self,
+        stream: TcpStream,
+        peer: SocketAddr,
+        connection: &Arc<Connection>,
+    ) -> Result<(), ConnectionError> {
+        let Self {
+            accepts, app, patience, ..
+        } = self;
+        // A peer that sends nothing must not keep a slot that is needed, nor delay a stop.
+        let (stream, remote) = tokio::select! {
+            biased;
+            secured = accepts.secure(stream, peer) => secured?,
+            () = connection.close.cancelled() => return Ok(()),
+        };
+        match stream {
+            Accepted::Plain(stream) => serve_stream(stream, remote, app, connection, patience).await,
+            Accepted::Tls(stream, tls) => tokio::select! {
+                served = serve_stream(*stream, remote, app, connection, patience) => served,
+                () = async {
+                    accepts.replaced(&tls).await;
+                    connection.close.cancel();
+                    tokio::time::sleep(REPLACED_WITHIN).await;
+                } => Ok(()),
+            },
+        }
     }
 }
 
@@ -247,7 +303,7 @@ async fn serve_stream(
     app: axum::Router,
     connection: &Arc<Connection>,
     patience: Patience,
-) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+) -> Result<(), ConnectionError> {
     let peer = TcpConnectInfo {
         local_addr: remote.local,
         remote_addr: Some(remote.address),

@@ -152,6 +152,7 @@ impl Starter {
             timing: Timing::default(),
             disk_reserve_bytes: DISK_RESERVE_BYTES,
             tls: Some(Arc::clone(&presence.tls.connects)),
+            shares_port: false,
         };
         let node = Node::start(options, Arc::clone(&self.store_metrics), self.raft.clone()).await?;
         let commits = Arc::<CommitLatency>::default();

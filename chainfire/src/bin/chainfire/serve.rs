@@ -107,6 +107,7 @@ async fn serve(args: Args, tls: Option<Tls>, replication: tokio::runtime::Handle
         timing: Timing::default(),
         disk_reserve_bytes: args.disk_reserve_mib << 20,
         tls: tls.as_ref().map(|tls| Arc::clone(&tls.connects)),
+        shares_port: true,
     };
     let accepts = tls.map_or(Accepts::Plain, |tls| Accepts::Tls(watch::channel(Some(tls.accepts)).1));
     let node = Node::start(options, metrics, replication).await?;

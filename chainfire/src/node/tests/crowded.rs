@@ -1,4 +1,4 @@
-//! A member that gets more writes than it can handle.
+//! A member that gets more calls than it can handle.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +6,9 @@ use futures::StreamExt;
 use futures::future::join_all;
 use tokio::sync::watch;
 
-use super::{Cluster, Start, options, serving, start_node};
+use super::{
+    Accepts, Client, ClientOptions, Cluster, PATIENCE, Server, Start, free_address, options, serving, start_node,
+};
 use crate::kv::{Kv, Limits, Op, Txn};
 use crate::node::Store;
 
@@ -94,4 +96,43 @@ async fn a_watch_that_is_a_little_behind_large_writes_is_not_overtaken() {
         }
     }
     node.shutdown().await;
+}
+
+#[test]
+fn members_replicate_while_the_threads_of_clients_do_nothing() {
+    let replication = tokio::runtime::Runtime::new().unwrap();
+    // It runs its tasks only inside of `block_on`.
+    let clients = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
+    let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let addresses = [free_address(), free_address()];
+    let start = |index: usize, how: Start| {
+        let options = options(directories[index].path(), &addresses[index], how, Limits::default());
+        replication.block_on(start_node(options))
+    };
+    let leader = start(0, Start::Found);
+    let _first = replication.block_on(Server::start(leader.clone(), &addresses[0], Accepts::Plain));
+    let (via, as_learner) = (vec![addresses[0].clone()], false);
+    let follower = start(1, Start::Join { via, as_learner });
+    let _second = clients.block_on(Server::start(follower, &addresses[1], Accepts::Plain));
+
+    replication.block_on(async {
+        let mut known = serving(&leader).await.raft().metrics();
+        let votes = known.wait_for(|metrics| metrics.membership_config.voter_ids().count() == 2);
+        tokio::time::timeout(PATIENCE, votes)
+            .await
+            .expect("two voters")
+            .unwrap();
+        write(&leader.kv(), "needs both".to_owned(), 1).await;
+
+        let options = ClientOptions {
+            timeout: Duration::from_millis(200),
+            ..ClientOptions::default()
+        };
+        let client = Client::new([&addresses[1]], options).unwrap();
+        let answer = client.put("key".into(), "value".into()).await;
+        answer.expect_err("the threads of replication have served a client");
+    });
 }

@@ -32,6 +32,7 @@ fn options(directory: &Path, advertise: &str, start: Start, limits: Limits) -> N
         timing: Timing::default(),
         disk_reserve_bytes: 0,
         tls: None,
+        shares_port: true,
     }
 }
 

@@ -8,7 +8,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
 use super::*;
-use crate::service::server::serve_patiently;
+use crate::service::server;
 use crate::transport::Accepts;
 
 const SOON: Duration = Duration::from_secs(10);
@@ -44,14 +44,14 @@ impl Port {
             first: allowed,
             next: allowed,
         };
-        tokio::spawn(serve_patiently(
-            listener,
-            Accepts::Plain,
+        let port = server::Port {
+            accepts: Accepts::Plain,
             app,
-            limit,
-            stop.clone(),
+            clients: limit,
             patience,
-        ));
+            client_threads: Some(tokio::runtime::Handle::current()),
+        };
+        tokio::spawn(port.serve(listener, stop.clone()));
         Self { address, release, stop }
     }
 
@@ -152,7 +152,14 @@ async fn a_client_that_has_not_said_whether_it_encrypts_does_not_delay_a_stop() 
         next: LONG,
     };
     let accepts = Accepts::Both(no_keys);
-    let serving = serve_patiently(listener, accepts, axum::Router::new(), 100, stop.clone(), patience);
+    let port = server::Port {
+        accepts,
+        app: axum::Router::new(),
+        clients: 100,
+        patience,
+        client_threads: None,
+    };
+    let serving = port.serve(listener, stop.clone());
     tokio::spawn(serving);
     let mut mute = Client(TcpStream::connect(address).await.unwrap());
     // Connections are accepted in their order.
