@@ -7,7 +7,9 @@ use anyhow::{Result, bail};
 
 const FIRST_PAUSE: Duration = Duration::from_millis(10);
 /// Each look asks a server, which takes processor time from the guest or the cluster that is waited for.
-const LONGEST_PAUSE: Duration = Duration::from_millis(50);
+const USUAL_PAUSE: Duration = Duration::from_millis(50);
+/// After minutes of waiting, a second more does not matter.
+const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
 /// Polls until there is a value. Every failed attempt returns a reason; the last one becomes the error.
 pub async fn until<T, Reason: Display>(
@@ -24,7 +26,9 @@ pub async fn until<T, Reason: Display>(
         if begun.elapsed() >= within {
             bail!("{what}: not within {within:?}: {reason}");
         }
-        tokio::time::sleep((begun.elapsed() / 20).clamp(FIRST_PAUSE, LONGEST_PAUSE)).await;
+        let waited = begun.elapsed();
+        let pause = (waited / 20).clamp(FIRST_PAUSE, USUAL_PAUSE).max(waited / 200);
+        tokio::time::sleep(pause.min(LONGEST_PAUSE)).await;
     }
 }
 
