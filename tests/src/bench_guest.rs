@@ -97,6 +97,14 @@ pub fn agent_binary() -> Result<PathBuf> {
         .with_context(|| format!("no `plasmavmc-agent` beside this program: build it, or name it in {AGENT_ENV}"))
 }
 
+/// Puts a copy of the agent into a directory that is as small as the one in the package.
+pub fn stripped_agent(directory: &Path) -> Result<PathBuf> {
+    let (built, stripped) = (agent_binary()?, directory.join("plasmavmc-agent"));
+    let words = ["-o", &stripped.display().to_string(), &built.display().to_string()];
+    crate::cluster::run_tool("strip", &words, directory)?;
+    Ok(stripped)
+}
+
 /// Makes a disk for the micro guest with the agent and its libraries, because the guest has only those of qemu-ga. The
 /// script `/data/run` there runs the agent.
 pub fn disk_with_agent(directory: &Path) -> Result<PathBuf> {

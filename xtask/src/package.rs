@@ -67,16 +67,13 @@ fn guest_target() -> String {
     format!("{}-unknown-linux-gnu", std::env::consts::ARCH)
 }
 
-/// What users copy into guests. A debug build has no agent for them.
+/// What hosts install in guests. A debug build has no agent for them.
 fn add_agent(checkout: &Checkout, files: &Path) -> Result<()> {
     let directory = files.join("usr/share/plasmavmc/guest");
     let built = checkout.target.join(guest_target()).join("release/plasmavmc-agent");
     let agent = directory.join("plasmavmc-agent");
     copy(&built, &agent, 0o755)?;
-    step::run("strip", Command::new("strip").arg(&agent))?;
-    let service = "plasmavmc-agent.service";
-    let packaging = checkout.root.join("packaging/guest");
-    copy(&packaging.join(service), &directory.join(service), 0o644)
+    step::run("strip", Command::new("strip").arg(&agent))
 }
 
 /// Creates the directory tree as it is on a host.

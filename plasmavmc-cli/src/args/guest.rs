@@ -14,7 +14,7 @@ pub enum GuestCommand {
         #[arg(value_parser = parse_vm)]
         vm: String,
     },
-    /// Repair what can be repaired from outside, and say what to do about the rest
+    /// Repair what can be repaired from outside, install plasmavmc-agent, and say what to do about the rest
     #[command(after_help = "Example:\n  plasmavmc guest ensure web")]
     Ensure {
         #[arg(value_parser = parse_vm)]

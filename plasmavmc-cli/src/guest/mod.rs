@@ -20,8 +20,8 @@ use crate::show::{channel_text, health_text, info_text};
 
 pub use exec::run_in_guest;
 
-/// A repair takes some seconds, and longer in a guest that is busy.
-const REPAIRED_WITHIN: Duration = Duration::from_secs(90);
+/// A repair takes some seconds, and longer in a guest that is busy or gets plasmavmc-agent.
+const REPAIRED_WITHIN: Duration = Duration::from_secs(300);
 
 pub async fn run(context: &Context, command: GuestCommand) -> Result<(), Failure> {
     match command {
@@ -56,6 +56,7 @@ async fn check(context: &Context, vm: String) -> Result<GuestHealth, Failure> {
 async fn ensure(context: &Context, vm: String) -> Result<(), Failure> {
     let doing = format!("repair the guest of {vm}");
     let mut client = client(context, &doing).await?;
+    context.screen.note(&format!("checking the guest of {vm}"));
     let Ok(answer) = timeout(REPAIRED_WITHIN, client.repair_guest(RepairGuestRequest { id: vm })).await else {
         let why = format!("no answer within {} s", REPAIRED_WITHIN.as_secs());
         return Err(Failure::BrokeOff { doing, why });
@@ -67,6 +68,10 @@ async fn ensure(context: &Context, vm: String) -> Result<(), Failure> {
         lines.push(health_text(&health, screen.colours, screen.now_ms));
         lines.join("\n")
     })?;
+    if !answer.not_installed.is_empty() {
+        let why = &answer.not_installed;
+        screen.note(&format!("warning: plasmavmc-agent was not installed: {why}"));
+    }
     verdict(&health)
 }
 

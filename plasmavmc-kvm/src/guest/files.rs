@@ -31,7 +31,7 @@ pub struct Found {
 /// Looks at a file before it is read. The agent would wait for a pipe, a device or the kernel, and answer nobody
 /// else.
 pub async fn look(agent: &Agent, path: &str) -> Result<Found, FileError> {
-    let said = step(agent, path, &["look", path], SCRIPT_WITHIN).await?;
+    let said = step(agent, FILE, path, &["look", path], SCRIPT_WITHIN).await?;
     let found = said.trim().split_once(' ').and_then(|(mode, bytes)| {
         Some(Found {
             mode: u32::from_str_radix(mode, 8).ok()?,
@@ -52,7 +52,7 @@ pub struct NewFile<'a> {
 
 impl<'a> NewFile<'a> {
     pub async fn begin(agent: &'a Agent, path: &str) -> Result<Self, FileError> {
-        let said = step(agent, path, &["begin", path], SCRIPT_WITHIN).await?;
+        let said = step(agent, FILE, path, &["begin", path], SCRIPT_WITHIN).await?;
         let (partial, path) = said
             .trim_end()
             .split_once('\n')
@@ -86,7 +86,7 @@ impl<'a> NewFile<'a> {
         let kept = async {
             file.finish(PART_WITHIN).await?;
             let mode = format!("{mode:o}");
-            step(agent, &path, &["keep", &partial, &path, &mode], KEPT_WITHIN).await
+            step(agent, FILE, &path, &["keep", &partial, &path, &mode], KEPT_WITHIN).await
         };
         match kept.await {
             Ok(_) => Ok(()),
@@ -105,7 +105,7 @@ impl<'a> NewFile<'a> {
 }
 
 async fn forget(agent: &Agent, partial: &str) {
-    if let Err(error) = step(agent, partial, &["drop", partial], SCRIPT_WITHIN).await {
+    if let Err(error) = step(agent, FILE, partial, &["drop", partial], SCRIPT_WITHIN).await {
         tracing::warn!(partial, %error, "a part of a file is left in a guest");
     }
 }
@@ -117,9 +117,15 @@ fn refused(path: &str, why: &str) -> FileError {
     }
 }
 
-/// Takes a step of the script, and returns what it prints.
-async fn step(agent: &Agent, path: &str, arguments: &[&str], within: Duration) -> Result<String, FileError> {
-    let outcome = run_script(agent, FILE, arguments, within).await?;
+/// Takes a step of a script about the file at `path`, and returns what it prints.
+pub(super) async fn step(
+    agent: &Agent,
+    script: &str,
+    path: &str,
+    arguments: &[&str],
+    within: Duration,
+) -> Result<String, FileError> {
+    let outcome = run_script(agent, script, arguments, within).await?;
     if outcome.end == ExecEnd::Exited(0) {
         return Ok(String::from_utf8_lossy(&outcome.stdout.bytes).into_owned());
     }

@@ -1,16 +1,18 @@
-//! Whether a guest can be controlled, and what can be repaired through its agent; copies of its files.
+//! Whether a guest can be controlled, and what can be repaired through its agent; copies of its files; the
+//! installation of plasmavmc-agent.
 //!
 //! One short script in the guest says all of it. `judge` makes findings of its output, without a guest.
 //!
-//! Must never: change anything in a guest that nobody has asked for; wait for a silent agent longer than
-//! [`ANSWERS_WITHIN`].
+//! Must never: change anything in a guest during a check; wait for a silent agent longer than [`ANSWERS_WITHIN`].
 
 mod files;
+mod install;
 mod judge;
 
 use std::time::Duration;
 
 pub use files::{FileError, Found, NewFile, look};
+pub use install::{InstallError, Installed, install};
 pub use judge::{Finding, Health, Part, Trouble};
 
 use crate::machine::{Machine, Phase};

@@ -52,9 +52,9 @@ use plasmavmc_types::{Address, HostId, HostRecord};
 use tokio::sync::watch;
 use tonic::Request;
 
-use crate::host_agent::ConsoleHub;
 use crate::host_agent::images::Images;
 use crate::host_agent::pool_volumes::PoolVolumes;
+use crate::host_agent::{ConsoleHub, Installer};
 use crate::store::CommitLatency;
 
 pub use backend::Backend;
@@ -68,6 +68,7 @@ pub struct Member {
     pub backend: Backend,
     pub node: Node,
     pub consoles: ConsoleHub,
+    pub installer: Installer,
     /// `None` on a witness.
     pub images: Option<Images>,
     /// `None` on a witness.

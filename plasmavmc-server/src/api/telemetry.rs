@@ -70,7 +70,8 @@ fn shown(known: &impl Message) -> Telemetry {
 }
 
 fn silent(vm: &str) -> ApiError {
-    no_telemetry(vm, "plasmavmc-agent does not run in it, or has just been started")
+    let why = format!("plasmavmc-agent does not run in it yet; 'plasmavmc guest ensure {vm}' installs it");
+    no_telemetry(vm, &why)
 }
 
 fn no_telemetry(vm: &str, why: &str) -> ApiError {

@@ -213,6 +213,7 @@ impl Starter {
             images: agent.as_ref().map(HostAgent::images),
             volumes: agent.as_ref().map(HostAgent::volumes),
             consoles: agent.as_ref().map(HostAgent::consoles).unwrap_or_default(),
+            installer: agent.as_ref().map(HostAgent::installer).unwrap_or_default(),
             commits: joined.commits,
             keys,
             tls,
@@ -364,6 +365,7 @@ fn agent_config(config: &Config) -> AgentConfig {
         pools: pools.collect(),
         files: config.files.allow.clone(),
         images: config.files.images.clone(),
+        guest_agent: Some(vms.guest_agent.clone()).filter(|program| program.is_file()),
         accelerator: vms.accel,
         capacity: CapacityRule {
             vcpus_per_cpu: vms.vcpus_per_cpu,

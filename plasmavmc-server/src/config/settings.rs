@@ -89,6 +89,13 @@ pub struct VmSettings {
     /// The guard, which keeps QEMUs while this program restarts [default: plasmavmc-guard beside it]
     #[arg(long, value_name = "PROGRAM", value_hint = ValueHint::CommandName)]
     pub guard: Option<PathBuf>,
+    /// The plasmavmc-agent that guests get, so that they report what they use. If this is no file, they get none
+    #[arg(
+        long,
+        value_name = "FILE",
+        default_value = "/usr/share/plasmavmc/guest/plasmavmc-agent"
+    )]
+    pub guest_agent: PathBuf,
     /// auto (a small guest shows whether KVM works), kvm or tcg
     #[arg(long, value_name = "WHICH", default_value = "auto")]
     pub accel: Wanted,

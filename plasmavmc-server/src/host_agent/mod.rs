@@ -18,6 +18,7 @@
 //!   files                which files of this host a VM may name
 //!   probe                whether a pool that is configured as shared really is
 //!   claims               files beside the disks of a leased VM: which host starts it
+//!   installer            gives guests the plasmavmc-agent of this host
 //!   console              the serial consoles of the VMs
 //! ```
 //! Must never: write without a session, start a VM that it has not claimed, or end a QEMU because the server stops.
@@ -30,6 +31,7 @@ mod hardware;
 mod heartbeat;
 mod identity;
 pub mod images;
+mod installer;
 pub mod instance;
 mod lease;
 mod named_files;
@@ -66,6 +68,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use console::{Attached, ConsoleError, ConsoleHub, Keyboard};
 pub use facts::CapacityRule;
+pub use installer::Installer;
 pub use pools::Pool;
 
 use crate::store::Cache;
@@ -98,6 +101,8 @@ pub struct AgentConfig {
     pub accelerator: accel::Wanted,
     /// A file with images that the owner of the host offers.
     pub images: Option<PathBuf>,
+    /// The plasmavmc-agent that guests get.
+    pub guest_agent: Option<PathBuf>,
     /// Searched in `PATH` if absent.
     pub qemu_img: Option<PathBuf>,
     pub capacity: CapacityRule,
@@ -115,6 +120,7 @@ impl AgentConfig {
             pools: BTreeMap::new(),
             files: Vec::new(),
             images: None,
+            guest_agent: None,
             accelerator: accel::Wanted::default(),
             qemu_img: None,
             capacity: CapacityRule::default(),
@@ -162,6 +168,7 @@ pub struct HostAgent {
     images: Images,
     volumes: PoolVolumes,
     consoles: ConsoleHub,
+    installer: Installer,
     rights: watch::Receiver<Rights>,
     port_warnings: watch::Sender<Vec<String>>,
     stop: CancellationToken,
@@ -204,6 +211,7 @@ impl HostAgent {
             complained: None,
         };
         let consoles = ConsoleHub::default();
+        let installer = Installer::new(provisioner.config.guest_agent.clone());
         let (vms, told) = Vms::new(vms::Parts {
             host,
             kv,
@@ -213,6 +221,7 @@ impl HostAgent {
             voters,
             books,
             consoles: consoles.clone(),
+            installer: installer.clone(),
             stop: stop.clone(),
         });
         let link = GuardLink {
@@ -235,6 +244,7 @@ impl HostAgent {
             images: provisioner.images.clone(),
             volumes,
             consoles,
+            installer,
             rights: rights_seen,
             port_warnings: provisioner.networks.port_warnings(),
             stop,
@@ -245,6 +255,11 @@ impl HostAgent {
     /// The consoles of the VMs on this host.
     pub fn consoles(&self) -> ConsoleHub {
         self.consoles.clone()
+    }
+
+    /// Gives guests the plasmavmc-agent of this host.
+    pub fn installer(&self) -> Installer {
+        self.installer.clone()
     }
 
     /// The images in the pools of this host.

@@ -44,8 +44,8 @@ enum Command {
     Crowd(crowd::Options),
     /// Restarts and reboots, also of guests that misbehave, and while the server is killed.
     Life(life::Options),
-    /// What needs a Debian guest: its journal after a kill and after a stop, and VLANs.
-    Debian,
+    /// What needs a Debian guest: its journal after a kill and after a stop, its health, and VLANs.
+    Debian(debian::Options),
     /// Updates of Debian guests: one fails, and the server is killed meanwhile.
     Patch(patch::Options),
     /// One file is applied again and again, while the client, a server or a host dies.
@@ -84,7 +84,9 @@ fn main() -> ExitCode {
         }
         Command::Crowd(options) => crowd::run(&options).and_then(|report| print(&report, report.is_success())),
         Command::Life(options) => block_on(life::run(&options)).and_then(|report| print(&report, report.is_success())),
-        Command::Debian => block_on(debian::run()).and_then(|report| print(&report, report.is_success())),
+        Command::Debian(options) => {
+            block_on(debian::run(&options)).and_then(|report| print(&report, report.is_success()))
+        }
         Command::Patch(options) => patch::run(&options).and_then(|report| print(&report, report.is_success())),
         Command::Apply(options) => {
             environment::torture::run(&options).and_then(|report| print(&report, report.is_success()))

@@ -40,8 +40,10 @@ pub use files::{read, write};
 
 pub type Output<T> = BoxStream<'static, Result<T, Status>>;
 
-/// How long the server of the VM's host may take to begin its answer. Repairs take longest.
+/// How long the server of the VM's host may take to begin its answer.
 const PEER_WITHIN: Duration = Duration::from_secs(60);
+/// The same for a repair, which may install plasmavmc-agent and take it back.
+const REPAIR_WITHIN: Duration = Duration::from_secs(280);
 /// For a whole file that is sent to another server. Both ends give up much sooner if nothing moves.
 const FILE_WITHIN: Duration = Duration::from_secs(4 * 3600);
 
@@ -105,9 +107,22 @@ pub async fn check(place: &Member, request: CheckGuestRequest) -> Result<GuestHe
 pub async fn repair(place: &Member, request: RepairGuestRequest) -> Result<RepairGuestResponse, ApiError> {
     let (vm, machine) = machine_of(place, &request.id)?;
     let channel = channel_of(&machine);
-    let (repaired, health) = guest::repair(&machine).await;
-    let health = Some(told(place, vm, &machine, channel, health));
-    Ok(RepairGuestResponse { repaired, health })
+    let (mut repaired, health) = guest::repair(&machine).await;
+    let mut not_installed = String::new();
+    if health.is_answer() {
+        // It goes on if the client leaves, so that a program that does not report is taken back.
+        let (installer, machine) = (place.installer.clone(), machine.clone());
+        match tokio::spawn(async move { installer.ensure(vm, &machine).await }).await {
+            Ok(Ok(installed)) => repaired.extend(installed.sentence().map(str::to_owned)),
+            Ok(Err(error)) => not_installed = chain(&error),
+            Err(error) => not_installed = chain(&error),
+        }
+    }
+    Ok(RepairGuestResponse {
+        repaired,
+        health: Some(told(place, vm, &machine, channel, health)),
+        not_installed,
+    })
 }
 
 fn channel_of(machine: &Machine) -> GuestChannel {
@@ -181,7 +196,7 @@ where
 
 /// Answers a call on the host of the VM that the request names.
 macro_rules! on_its_host {
-    ($self:ident, $request:ident, $here:ident, $call:ident) => {{
+    ($self:ident, $request:ident, $here:ident, $call:ident, $within:ident) => {{
         let (place, backend) = ($self.place()?, $self.backend(&$request)?);
         let mut request = $request.into_inner();
         let owner = find_owner(&place, &backend, &request.id, no_connection).await?;
@@ -190,7 +205,7 @@ macro_rules! on_its_host {
             $here(&place, request).await?
         } else {
             let call = |mut server: NodeClient<Channel>| async move { server.$call(request).await };
-            forward(&place, &owner, PEER_WITHIN, call).await?
+            forward(&place, &owner, $within, call).await?
         };
         Ok(Response::new(answer))
     }};
@@ -218,18 +233,18 @@ macro_rules! streamed_from_its_host {
 #[tonic::async_trait]
 impl GuestService for Api {
     async fn check_guest(&self, request: Request<CheckGuestRequest>) -> Result<Response<GuestHealth>, Status> {
-        on_its_host!(self, request, check, check_guest)
+        on_its_host!(self, request, check, check_guest, PEER_WITHIN)
     }
 
     async fn repair_guest(
         &self,
         request: Request<RepairGuestRequest>,
     ) -> Result<Response<RepairGuestResponse>, Status> {
-        on_its_host!(self, request, repair, repair_guest)
+        on_its_host!(self, request, repair, repair_guest, REPAIR_WITHIN)
     }
 
     async fn describe_guest(&self, request: Request<DescribeGuestRequest>) -> Result<Response<GuestInfo>, Status> {
-        on_its_host!(self, request, describe, describe_guest)
+        on_its_host!(self, request, describe, describe_guest, PEER_WITHIN)
     }
 
     type ExecInGuestStream = Output<ExecInGuestResponse>;

@@ -390,7 +390,11 @@ impl Vms {
 
     fn watch_agent(&self, vm: VmId, machine: &Machine, known: GuestSeen) -> tokio::task::AbortHandle {
         let (attempt, news, ending) = (machine.key().attempt, self.news.clone(), self.ending.clone());
+        let has_cloud_init_ended = |guest: &GuestSeen| guest.facts.cloud_init_errors.is_some();
+        let (set_up, is_set_up) = tokio::sync::watch::channel(has_cloud_init_ended(&known));
+        let (installer, machine) = (self.parts.installer.clone(), machine.clone());
         let following = health::follow(machine.clone(), known, move |guest| {
+            set_up.send_replace(has_cloud_init_ended(&guest));
             let news = news.clone();
             // An error means that the loop has ended.
             async move { drop(news.send(News::Agent { vm, attempt, guest }).await) }
@@ -399,6 +403,7 @@ impl Vms {
             tokio::select! {
                 () = ending.cancelled() => {}
                 () = following => {}
+                () = installer.follow(vm, &machine, is_set_up) => {}
             }
         });
         task.abort_handle()

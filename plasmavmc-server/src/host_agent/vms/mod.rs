@@ -44,6 +44,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::console::ConsoleHub;
+use super::installer::Installer;
 use super::prepare::Provisioner;
 use super::room::follow as follow_room;
 use crate::clock::wall_ms;
@@ -79,6 +80,7 @@ pub struct Parts {
     pub voters: watch::Receiver<usize>,
     pub books: watch::Sender<Books>,
     pub consoles: ConsoleHub,
+    pub installer: Installer,
     pub stop: CancellationToken,
 }
 

@@ -5,10 +5,9 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use plasmavmc_kvm::guest::{Part, check, repair};
 use plasmavmc_kvm::machine::{Machine, Phase};
-use plasmavmc_kvm::qga::ExecEnd;
 use plasmavmc_types::Exit;
 
-use super::{WITHOUT_CLOUD_INIT, exec, root_disk, telemetry};
+use super::{WITHOUT_CLOUD_INIT, root_disk, run_script, telemetry};
 use crate::vms::{Place, debian, has_agent};
 
 const STOP: Duration = Duration::from_secs(120);
@@ -16,11 +15,7 @@ const STOP: Duration = Duration::from_secs(120);
 const BREAKS: [(Part, &str, &str); 5] = [
     (Part::Service, "systemctl mask qemu-guest-agent", ""),
     (Part::Shutdown, "systemctl mask poweroff.target", ""),
-    (
-        Part::Systemd,
-        "mkdir /etc/systemd/system/dbus.service.d && echo '[Unit]' > /etc/systemd/system/dbus.service.d/new.conf",
-        "",
-    ),
+    (Part::Systemd, "touch /lib/systemd/system/dbus.service", ""),
     (
         Part::Systemd,
         "! systemd-run --wait --unit=wrong /bin/false",
@@ -40,36 +35,30 @@ pub async fn is_told_and_repaired() -> Result<()> {
     machine.cont().await?;
     has_agent(&machine).await?;
     // Without a network, some units may have failed in this boot.
-    run(&machine, "systemctl is-system-running --wait; systemctl reset-failed").await?;
+    run_script(&machine, "systemctl is-system-running --wait; systemctl reset-failed").await?;
     let healthy = broken(&machine).await;
     ensure!(healthy.is_empty(), "{healthy:?} before anything was broken");
     for (part, breaks, mends) in BREAKS {
-        run(&machine, breaks).await?;
+        run_script(&machine, breaks).await?;
         let found = broken(&machine).await;
-        ensure!(found == [part], "{found:?} after {breaks}");
+        ensure!(found == [part], "after {breaks}: {:?}", check(&machine).await);
         let (repaired, _) = repair(&machine).await;
         ensure!(
             repaired.len() == usize::from(mends.is_empty()),
             "{breaks}: {repaired:?}"
         );
         if !mends.is_empty() {
-            run(&machine, mends).await?;
+            run_script(&machine, mends).await?;
         }
         let (repaired, health) = repair(&machine).await;
         ensure!(repaired.is_empty(), "{breaks} was repaired twice: {repaired:?}");
         ensure!(broken(&machine).await.is_empty(), "{breaks}: {health:?}");
     }
-    telemetry::begins_once_installed(&machine, place.directory()).await?;
+    telemetry::is_installed_and_replaced(&machine, place.directory()).await?;
     machine.stop(STOP).await?;
     let phase = machine.state().borrow().phase;
     ensure!(phase == Phase::Gone(Exit::Stopped), "{phase:?}");
     place.ensure_empty().await
-}
-
-async fn run(machine: &Machine, script: &str) -> Result<()> {
-    let ran = machine.agent().exec(&exec("/bin/sh", &["-c", script]), STOP).await?;
-    ensure!(ran.end == ExecEnd::Exited(0), "{script}: {ran:?}");
-    Ok(())
 }
 
 async fn broken(machine: &Machine) -> Vec<Part> {

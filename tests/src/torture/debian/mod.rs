@@ -9,17 +9,27 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use plasmavmc_kvm::image::QemuImg;
-use plasmavmc_kvm::qga::Exec;
+use plasmavmc_kvm::machine::Machine;
+use plasmavmc_kvm::qga::{Exec, ExecEnd};
 use plasmavmc_types::DiskFormat;
 use serde::Serialize;
 
 use crate::vms::{Place, debian_disk};
 
 const SOON: Duration = Duration::from_secs(20);
-/// cloud-init would take half of each boot, and these tests are not about it.
-const WITHOUT_CLOUD_INIT: &str = "cloud-init=disabled";
+const SCRIPT_WITHIN: Duration = Duration::from_secs(120);
+/// cloud-init would take half of each boot, and these tests are not about it. Without the host keys that it makes,
+/// the SSH server would fail, some seconds after the boot.
+const WITHOUT_CLOUD_INIT: &str = "cloud-init=disabled systemd.mask=ssh.service";
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct Options {
+    /// Run only this test
+    #[arg(long, value_parser = ["journal", "health", "vlans"])]
+    pub only: Option<String>,
+}
 
 /// The result, as one JSON object.
 #[derive(Debug, Default, Serialize)]
@@ -47,11 +57,18 @@ impl Report {
     }
 }
 
-pub async fn run() -> Result<Report> {
+pub async fn run(options: &Options) -> Result<Report> {
     let mut report = Report::default();
-    report.note("journal", journal::tells_a_kill_from_a_stop()).await;
-    report.note("health", health::is_told_and_repaired()).await;
-    report.note("vlans", vlans::keep_guests_apart()).await;
+    let wants = |name: &str| options.only.as_ref().is_none_or(|only| only == name);
+    if wants("journal") {
+        report.note("journal", journal::tells_a_kill_from_a_stop()).await;
+    }
+    if wants("health") {
+        report.note("health", health::is_told_and_repaired()).await;
+    }
+    if wants("vlans") {
+        report.note("vlans", vlans::keep_guests_apart()).await;
+    }
     Ok(report)
 }
 
@@ -67,4 +84,14 @@ async fn root_disk(place: &Place) -> Result<PathBuf> {
 
 fn exec(path: &str, args: &[&str]) -> Exec {
     Exec::new(path).args(args.iter().copied())
+}
+
+/// Runs a script in the guest, which must succeed.
+async fn run_script(machine: &Machine, script: &str) -> Result<()> {
+    let ran = machine
+        .agent()
+        .exec(&exec("/bin/sh", &["-c", script]), SCRIPT_WITHIN)
+        .await?;
+    ensure!(ran.end == ExecEnd::Exited(0), "{script}: {ran:?}");
+    Ok(())
 }

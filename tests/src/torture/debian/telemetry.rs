@@ -1,41 +1,50 @@
-//! plasmavmc-agent in a distribution, installed as docs/GUESTS.md says.
+//! plasmavmc-agent is installed in a distribution, replaced, and taken back if it does not report.
 
 use std::path::Path;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use plasmavmc_kvm::guest::NewFile;
+use plasmavmc_kvm::guest::{InstallError, Installed, install};
 use plasmavmc_kvm::machine::Machine;
-use plasmavmc_kvm::qga::ExecEnd;
 
-use super::{SOON, exec};
-use crate::bench_guest::{agent_binary, reported};
-use crate::cluster::run_tool;
+use super::run_script;
+use crate::bench_guest::{reported, stripped_agent};
 
-const UNIT: &[u8] = include_bytes!("../../../../packaging/guest/plasmavmc-agent.service");
-const PIECE_BYTES: usize = 64 * 1024;
+/// Passes the checks before the swap, and then says nothing.
+const SILENT: &str = "#!/bin/sh\n[ \"$1\" = --version ] || exec sleep 1000\n";
 
-pub async fn begins_once_installed(machine: &Machine, directory: &Path) -> Result<()> {
-    let (built, stripped) = (agent_binary()?, directory.join("plasmavmc-agent"));
-    let words = ["-o", &stripped.display().to_string(), &built.display().to_string()];
-    run_tool("strip", &words, directory)?;
-    let agent = std::fs::read(stripped)?;
-    put(machine, "/usr/local/sbin/plasmavmc-agent", 0o755, &agent).await?;
-    put(machine, "/etc/systemd/system/plasmavmc-agent.service", 0o644, UNIT).await?;
-    let begun = Instant::now();
-    let enable = exec("systemctl", &["enable", "--now", "plasmavmc-agent"]);
-    let enabled = machine.agent().exec(&enable, SOON).await?;
-    ensure!(enabled.end == ExecEnd::Exited(0), "{enabled:?}");
-    let report = reported(&machine.channels().telemetry, begun).await?;
+pub async fn is_installed_and_replaced(machine: &Machine, directory: &Path) -> Result<()> {
+    let first = std::fs::read(stripped_agent(directory)?)?;
+    let second = [&first[..], b"another version"].concat();
+    let offer = async |program: &[u8]| {
+        let path = directory.join("offered");
+        std::fs::write(&path, program)?;
+        anyhow::Ok(install(machine, &path).await)
+    };
+    let check = async |program: &[u8], expected: Installed| {
+        let installed = offer(program).await??;
+        ensure!(installed == expected, "{installed:?} and not {expected:?}");
+        Ok(())
+    };
+    let is_taken_back = async || {
+        let outcome = offer(SILENT.as_bytes()).await?;
+        ensure!(matches!(outcome, Err(InstallError::Silent)), "{outcome:?}");
+        Ok(())
+    };
+
+    is_taken_back().await?;
+    check(&first, Installed::New).await?;
+    let report = reported(&machine.channels().telemetry, Instant::now()).await?;
     ensure!(report.file_systems.iter().any(|disk| disk.path == "/"), "{report:?}");
-    Ok(())
-}
+    check(&first, Installed::Already).await?;
+    check(&second, Installed::Replaced).await?;
 
-async fn put(machine: &Machine, path: &str, mode: u32, content: &[u8]) -> Result<()> {
-    let mut file = NewFile::begin(machine.agent(), path).await?;
-    for piece in content.chunks(PIECE_BYTES) {
-        file.write(piece).await?;
-    }
-    file.keep(mode).await?;
-    Ok(())
+    let outcome = offer(&first[..1000]).await?;
+    ensure!(matches!(outcome, Err(InstallError::Guest(_))), "{outcome:?}");
+    is_taken_back().await?;
+    check(&second, Installed::Already).await?;
+
+    run_script(machine, "systemctl mask --now plasmavmc-agent").await?;
+    check(&first, Installed::NotWanted).await?;
+    run_script(machine, "[ \"$(ls -A /usr/local/sbin)\" = plasmavmc-agent ]").await
 }
