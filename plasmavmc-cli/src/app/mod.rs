@@ -9,10 +9,11 @@ mod files;
 mod scripts;
 mod variables;
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use plasmavmc_proto::api::{
-    CreateVmRequest, DeclaredEnvironment, DeclaredVm, ExposedPort, GuestScript, PullImageRequest, Vm,
+    CreateVmRequest, DeclaredEnvironment, DeclaredVm, ExposedPort, GuestScript, ListImagesRequest, PullImageRequest, Vm,
 };
 use plasmavmc_types::VmName;
 use tonic::Code;
@@ -131,18 +132,23 @@ async fn create(context: &Context, app: App, args: &AppArgs) -> Result<(), Failu
     let is_new = found.is_none();
     let mut vm = found.unwrap_or_else(|| new_vm(&app.name, args.image.as_deref()));
     change(&mut vm, is_new, args, &app.compose).map_err(Failure::Usage)?;
-    let mut images = Vec::new();
+    let mut images: BTreeSet<String> = vm.disks.iter().map(|disk| disk.image.clone()).collect();
     if is_new {
         app.note_empty(context);
         choose_keys(context, vm.cloud_init.get_or_insert_default()).await?;
-        images.extend(vm.disks.iter().map(|disk| PullImageRequest {
-            name: disk.image.clone(),
-            ..PullImageRequest::default()
-        }));
+    } else {
+        // An image stays declared as long as it exists. One that was deleted is not needed again.
+        let known = context.client.ask("list images", ListImagesRequest { stale: false });
+        let known = known.await?.images;
+        images.retain(|name| known.iter().any(|image| image.name == *name));
     }
+    let images = images.into_iter().map(|name| PullImageRequest {
+        name,
+        ..PullImageRequest::default()
+    });
     let declared = DeclaredEnvironment {
         name: environment_name(&app.name),
-        images,
+        images: images.collect(),
         networks: Vec::new(),
         vms: vec![DeclaredVm {
             vm: Some(vm),

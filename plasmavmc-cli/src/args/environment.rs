@@ -45,7 +45,7 @@ pub struct ApplyArgs {
     /// Allow deleting these VMs with their disks and creating them again, if they cannot be changed otherwise
     #[arg(long, value_name = "VM", num_args = 1..)]
     pub rebuild: Vec<String>,
-    /// Restart VMs with changes that take effect at the next start
+    /// Restart VMs with changes that take effect at the next start, one after the other
     #[arg(long)]
     pub restart: bool,
     /// Pull the plug of VMs that have to stop, and that cannot be asked or do not power off

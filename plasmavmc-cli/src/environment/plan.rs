@@ -9,8 +9,9 @@ use crate::parse::show_size_mb;
 pub fn plan_text(plan: &EnvironmentPlan) -> String {
     let mut lines: Vec<String> = plan.changes.iter().flat_map(change_lines).collect();
     if lines.is_empty() {
+        let objects = if plan.unchanged == 1 { "object" } else { "objects" };
         lines.push(format!(
-            "nothing to do: the cluster has what is declared ({} objects)",
+            "nothing to do: the cluster has what is declared ({} {objects})",
             plan.unchanged
         ));
     } else {

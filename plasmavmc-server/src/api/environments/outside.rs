@@ -17,7 +17,8 @@ use crate::api::caller::Identity;
 use crate::api::error::ApiError;
 use crate::api::images::{self, Expected};
 
-/// How much of the output of a script is kept.
+const LOGGED: &str = include_str!("logged.sh");
+/// How much of the output of a script is shown.
 const OUTPUT_BYTES: usize = 4 << 10;
 /// How much longer than the program itself the call may take.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(90);
@@ -30,8 +31,8 @@ pub trait Outside: Debug + Send + Sync {
     /// Begins to pull an image.
     async fn pull(&self, request: PullImageRequest) -> Result<api::Operation, Status>;
 
-    /// Runs a script as root in a guest.
-    async fn run(&self, vm: String, script: String, within_s: u32) -> Result<Ran, Status>;
+    /// Runs a script as root in a guest. `log`: the file there that keeps its output.
+    async fn run(&self, vm: String, script: String, log: Option<String>, within_s: u32) -> Result<Ran, Status>;
 }
 
 /// How a script ended.
@@ -57,6 +58,14 @@ impl CallsOf {
     }
 }
 
+/// The arguments of the shell that runs a script.
+fn arguments(script: String, log: Option<String>) -> Vec<String> {
+    match log {
+        Some(log) => vec!["-c".to_owned(), LOGGED.to_owned(), "sh".to_owned(), log, script],
+        None => vec!["-c".to_owned(), script],
+    }
+}
+
 #[async_trait]
 impl Outside for CallsOf {
     fn expected(&self, request: &PullImageRequest) -> Result<Expected, ApiError> {
@@ -67,11 +76,11 @@ impl Outside for CallsOf {
         Ok(self.api.pull_image(self.asks(request)).await?.into_inner())
     }
 
-    async fn run(&self, vm: String, script: String, within_s: u32) -> Result<Ran, Status> {
+    async fn run(&self, vm: String, script: String, log: Option<String>, within_s: u32) -> Result<Ran, Status> {
         let request = ExecInGuestRequest {
             id: vm,
             program: "/bin/sh".to_owned(),
-            arguments: vec!["-c".to_owned(), script],
+            arguments: arguments(script, log),
             input: Vec::new(),
             timeout_s: within_s,
         };
@@ -93,5 +102,39 @@ impl Outside for CallsOf {
         let within = Duration::from_secs(within_s.into()) + ANSWERS_WITHIN;
         let late = || Status::deadline_exceeded("the host of the VM does not say how the script ended");
         timeout(within, ran).await.unwrap_or_else(|_| Err(late()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::process::{Child, Command, Stdio};
+
+    use super::arguments;
+
+    fn begin(script: &str, log: &Path) -> Child {
+        let arguments = arguments(script.to_owned(), Some(log.display().to_string()));
+        let mut shell = Command::new("/bin/sh");
+        shell.args(arguments).stdout(Stdio::piped()).spawn().unwrap()
+    }
+
+    #[test]
+    fn the_output_of_a_script_is_kept_where_that_is_possible_and_shown_in_any_case() {
+        let directory = tempfile::tempdir().unwrap();
+        let log = directory.path().join("new/script.log");
+        for log in [&log, Path::new("/proc/read-only/script.log")] {
+            let ended = begin("echo done; exit 3", log).wait_with_output().unwrap();
+            assert_eq!((ended.status.code(), &ended.stdout[..]), (Some(3), &b"done\n"[..]));
+        }
+        assert_eq!(std::fs::read_to_string(log).unwrap(), "done\n");
+    }
+
+    #[test]
+    fn a_script_never_runs_twice_at_the_same_time() {
+        let directory = tempfile::tempdir().unwrap();
+        let inside = directory.path().join("inside").display().to_string();
+        let script = format!("mkdir {inside} && sleep 0.2 && rmdir {inside}");
+        let runs = [(); 3].map(|()| begin(&script, &directory.path().join("script.log")));
+        assert_eq!(runs.map(|mut run| run.wait().unwrap().success()), [true; 3]);
     }
 }

@@ -30,6 +30,14 @@ pub struct After {
     pub until: Until,
 }
 
+impl After {
+    /// Waits until the change at this position has succeeded.
+    pub fn done(change: usize) -> Self {
+        let until = Until::Done;
+        Self { change, until }
+    }
+}
+
 /// The state of all changes.
 #[derive(Debug)]
 pub struct Progress(watch::Sender<Latest>);

@@ -46,7 +46,7 @@ impl Outside for Guests {
         Err(Status::unavailable("nobody answers"))
     }
 
-    async fn run(&self, _: String, script: String, _: u32) -> Result<Ran, Status> {
+    async fn run(&self, _: String, script: String, _: Option<String>, _: u32) -> Result<Ran, Status> {
         if script.starts_with("hang") {
             std::future::pending::<()>().await;
         }

@@ -17,6 +17,8 @@ use crate::api::error::ApiError;
 use crate::clock::wall_ms;
 use crate::store::{Key, Transaction};
 
+/// The directory in a guest that keeps the output of its scripts.
+const LOGS: &str = "/var/log/plasmavmc";
 /// How long an agent may take to answer, from when its VM runs.
 const AGENT_WITHIN: Duration = Duration::from_secs(600);
 /// One that should answer already gets this time.
@@ -64,17 +66,25 @@ impl Run {
         let silent = |status| (status, String::new());
         let has_check = !script.check.is_empty();
         let asks_first = has_check && script.due == Due::First;
-        if asks_first && self.run(script, &script.check).await.map_err(silent)?.has_succeeded {
+        if asks_first
+            && self
+                .run(script, &script.check, None)
+                .await
+                .map_err(silent)?
+                .has_succeeded
+        {
             return Ok(if attempt == 1 { "not needed: check succeeds" } else { "" });
         }
-        let ran = self.run(script, &script.run).await.map_err(silent)?;
+        let log = format!("{LOGS}/{}.log", script.name);
+        let ran = self.run(script, &script.run, Some(log.clone())).await.map_err(silent)?;
         if !ran.has_succeeded {
-            return Err((self.refusal(script, "has failed"), ran.output));
+            let what = format!("has failed; its output is in {log} there");
+            return Err((self.refusal(script, &what), ran.output));
         }
         if !has_check {
             return Ok("");
         }
-        let check = self.run(script, &script.check).await.map_err(silent)?;
+        let check = self.run(script, &script.check, None).await.map_err(silent)?;
         match check.has_succeeded {
             true => Ok(""),
             false => {
@@ -84,10 +94,10 @@ impl Run {
         }
     }
 
-    async fn run(&self, script: &Script, text: &str) -> Result<Ran, Status> {
+    async fn run(&self, script: &Script, text: &str, log: Option<String>) -> Result<Ran, Status> {
         let _turn = self.script_room.acquire().await;
         let vm = script.vm.to_string();
-        self.outside.run(vm, text.to_owned(), script.timeout_s).await
+        self.outside.run(vm, text.to_owned(), log, script.timeout_s).await
     }
 
     fn refusal(&self, script: &Script, what: &str) -> Status {
@@ -110,7 +120,10 @@ impl Run {
                 AGENT_WITHIN.saturating_sub(ran).max(AGENT_AT_LEAST)
             });
             let until = *until.get_or_insert(Instant::now() + left);
-            let asked = self.outside.run(vm.to_string(), "true".to_owned(), ASKS_FOR_S).await;
+            let asked = self
+                .outside
+                .run(vm.to_string(), "true".to_owned(), None, ASKS_FOR_S)
+                .await;
             let Err(status) = asked else {
                 return Ok(());
             };

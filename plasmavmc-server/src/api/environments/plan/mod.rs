@@ -28,7 +28,7 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 
 use super::outside::Outside;
-use super::progress::{After, Until};
+use super::progress::After;
 use crate::api::backend::Backend;
 use crate::api::error::ApiError;
 use crate::api::images::Expected;
@@ -189,6 +189,8 @@ pub async fn plan(
             changes: Vec::new(),
             unchanged: 0,
             makers: BTreeMap::new(),
+            freed_ports: BTreeMap::new(),
+            last_restart: None,
             creates: BTreeSet::new(),
             notes: Vec::new(),
             hash: Sha256::new(),
@@ -217,6 +219,10 @@ struct Planning<'a> {
     unchanged: u32,
     /// The positions of the changes that objects need, by kind and name. `scripts`: the last one in a VM.
     makers: BTreeMap<(&'static str, String), usize>,
+    /// Exposed ports that declared VMs give up, with the names of these VMs.
+    freed_ports: BTreeMap<u32, String>,
+    /// The position of the last change that restarts a VM.
+    last_restart: Option<usize>,
     creates: BTreeSet<EnvironmentObject>,
     notes: Vec<String>,
     /// Of the changes, and of what they were decided on.
@@ -230,6 +236,23 @@ fn shown(kind: &str, name: impl ToString, action: Action) -> PlannedChange {
         name: name.to_string(),
         action: action.into(),
         ..Default::default()
+    }
+}
+
+/// Why an image has to be pulled again, as the end of a sentence; `None`: it is as declared. What is not declared does
+/// not count, and an image from a file or a disk has no publisher to ask.
+fn other_image(known: &Image, wanted: &PullImageRequest) -> Option<&'static str> {
+    let user = known.user.as_ref().map_or("", |user| user.as_str());
+    if !wanted.url.is_empty() && wanted.url != known.source {
+        Some(", which is another address")
+    } else if !known.source.contains("://") {
+        None
+    } else if !wanted.sha256.is_empty() && !wanted.sha256.eq_ignore_ascii_case(&known.published) {
+        Some(", because its checksum has changed")
+    } else if !wanted.user.is_empty() && wanted.user != user {
+        Some(", because its user has changed")
+    } else {
+        None
     }
 }
 
@@ -300,12 +323,15 @@ impl Planning<'_> {
             else {
                 continue;
             };
-            let known = self.draft.images.get(&name).map(|known| &known.value.source);
-            if known.is_some_and(|source| wanted.url.is_empty() || *source == wanted.url) {
-                self.unchanged += 1;
-                continue;
-            }
-            let action = known.map_or(Action::Create, |_| Action::Update);
+            let known = self.draft.images.get(&name).map(|known| &known.value);
+            let (action, why) = match known.map(|known| other_image(known, wanted)) {
+                None => (Action::Create, ""),
+                Some(Some(why)) => (Action::Update, why),
+                Some(None) => {
+                    self.unchanged += 1;
+                    continue;
+                }
+            };
             let expected = match expected {
                 Ok(expected) => expected,
                 Err(error) => {
@@ -331,7 +357,7 @@ impl Planning<'_> {
                 url => url,
             };
             let change = PlannedChange {
-                reason: format!("from {from}"),
+                reason: format!("from {from}{why}"),
                 ..shown("image", &name, action)
             };
             let at = self.push(change, Work::Pull(wanted.clone()), Vec::new(), &wanted.sha256);
@@ -412,8 +438,7 @@ impl Planning<'_> {
         let makers = disks.chain(discs).chain(networks);
         let makers = makers.filter_map(|maker| self.makers.get(&maker).copied());
         let makers: BTreeSet<usize> = makers.collect();
-        let until = Until::Done;
-        makers.into_iter().map(|change| After { change, until }).collect()
+        makers.into_iter().map(After::done).collect()
     }
 
     /// A specification for people, with the names of other VMs instead of their ids.

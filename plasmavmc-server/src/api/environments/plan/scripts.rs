@@ -7,7 +7,7 @@ use plasmavmc_types::ShortName;
 use sha2::{Digest, Sha256};
 
 use super::vms::Vm;
-use super::{After, Planning, Script, Until, Work, shown};
+use super::{After, Planning, Script, Work, shown};
 
 const USUAL_TRIES: u32 = 3;
 const MOST_TRIES: u32 = 100;
@@ -59,11 +59,7 @@ impl Planning<'_> {
                 tries: or_usual(script.tries, USUAL_TRIES),
                 timeout_s: or_usual(script.timeout_s, USUAL_S),
             };
-            let after = before.map(|change| After {
-                change,
-                until: Until::Done,
-            });
-            let after = after.into_iter().collect();
+            let after = before.map(After::done).into_iter().collect();
             let at = self.push(change, Work::Run(Box::new(work)), after, &sha256);
             self.makers.insert(("scripts", vm.name.to_string()), at);
             before = Some(at);

@@ -6,6 +6,7 @@ use plasmavmc_core::addresses::moved_cards;
 use plasmavmc_core::conditions::{COUNTS_LATER, NEXT_START};
 use plasmavmc_core::devices::Difference;
 use plasmavmc_core::environment::{failed_start, in_order};
+use plasmavmc_core::exposed;
 use plasmavmc_core::lifecycle::refuse_protected;
 use plasmavmc_core::view::{ClusterView, Stored};
 use plasmavmc_core::volumes::{Owner, owner_of};
@@ -17,7 +18,8 @@ use plasmavmc_types::{
 };
 use uuid::Uuid;
 
-use super::{After, ChangedVm, GoneVm, NewVm, Planning, Power, Until, Work, shown};
+use super::{After, ChangedVm, GoneVm, NewVm, Planning, Power, Work, shown};
+use crate::api::environments::progress::Until;
 use crate::api::error::ApiError;
 use crate::api::vms::planned::Update;
 
@@ -122,7 +124,10 @@ impl Planning<'_> {
             });
         }
         self.name_references(&mut vms);
-        vms.iter().for_each(|vm| self.reserve_declared(vm));
+        for vm in &vms {
+            self.reserve_declared(vm);
+            self.free_ports(vm);
+        }
         Ok(vms)
     }
 
@@ -176,6 +181,24 @@ impl Planning<'_> {
         }
     }
 
+    /// Lets other VMs have the exposed ports that a VM no longer declares.
+    fn free_ports(&mut self, vm: &Vm<'_>) {
+        self.draft.exposed_ports.retain(|port, owner| {
+            let port = u32::from(port.get());
+            let stays = owner.value != vm.id || vm.request.exposed_ports.iter().any(|exposed| exposed.port == port);
+            if !stays {
+                self.freed_ports.insert(port, vm.name.to_string());
+            }
+            stays
+        });
+    }
+
+    /// The names of the VMs that have to give up a port before this one can have it.
+    fn givers<'a>(&'a self, request: &'a CreateVmRequest) -> impl Iterator<Item = &'a String> {
+        let ports = request.exposed_ports.iter();
+        ports.filter_map(|exposed| self.freed_ports.get(&exposed.port))
+    }
+
     fn find_update(&mut self, vm: &mut Vm<'_>) -> Result<(), ApiError> {
         if vm.is_new {
             return Ok(());
@@ -204,19 +227,24 @@ impl Planning<'_> {
             // That a VM refers to itself is told by its own field.
             all.filter(|at| *at != own).collect::<BTreeSet<usize>>()
         });
-        let needs: Vec<BTreeSet<usize>> = needs.collect();
-        in_order(&needs).map_err(|circle| {
-            let names: Vec<&str> = circle.iter().map(|at| vms[*at].name.as_str()).collect();
-            let problem = format!(
-                "refer to each other in a circle: {}. Leave out one of these references; of two VMs that are to be \
-                 apart or together, only one has to say so",
-                names.join(" -> ")
-            );
-            ApiError::Field {
-                field: "vms".to_owned(),
-                problem,
-            }
-        })
+        let mut needs: Vec<BTreeSet<usize>> = needs.collect();
+        let ordered = |needs: &[BTreeSet<usize>], what: &str, remedy: &str| {
+            in_order(needs).map_err(|circle| {
+                let names: Vec<&str> = circle.iter().map(|at| vms[*at].name.as_str()).collect();
+                ApiError::Field {
+                    field: "vms".to_owned(),
+                    problem: format!("{what} in a circle: {}. {remedy}", names.join(" -> ")),
+                }
+            })
+        };
+        let remedy = "Leave out one of these references; of two VMs that are to be apart or together, only one has to \
+                      say so";
+        ordered(&needs, "refer to each other", remedy)?;
+        for (needs, vm) in needs.iter_mut().zip(&*vms) {
+            needs.extend(self.givers(&vm.request).filter_map(|name| Some(places.get(name)?.0)));
+        }
+        let remedy = "Apply the files without the port that moves first, and then with it";
+        ordered(&needs, "wait for each other's exposed ports", remedy)
     }
 
     fn vm(&mut self, vm: &mut Vm<'_>) -> Result<(), ApiError> {
@@ -240,11 +268,11 @@ impl Planning<'_> {
             let needed = vm.request.depends_on.iter();
             let needed = needed.filter(|needed| needed.until() != api::DependencyReached::Running);
             let scripts = needed.filter_map(|needed| self.makers.get(&("scripts", needed.vm.clone())));
-            after.extend(scripts.map(|change| After {
-                change: *change,
-                until: Until::Done,
-            }));
+            after.extend(scripts.map(|change| After::done(*change)));
         }
+        let givers = self.givers(&vm.request);
+        let givers = givers.filter_map(|name| self.makers.get(&("vm", name.clone())));
+        after.extend(givers.map(|change| After::done(*change)));
         match vm.update.take() {
             Some(update) if update.refusal.is_some() => self.rebuild_vm(vm, update, after),
             Some(update) => self.update_vm(vm, update, after),
@@ -348,13 +376,19 @@ impl Planning<'_> {
         turn(Power::Stays, String::new(), at_next_start)
     }
 
-    fn update_vm(&mut self, vm: &Vm<'_>, update: Update, after: Vec<After>) -> Result<(), ApiError> {
+    fn update_vm(&mut self, vm: &Vm<'_>, update: Update, mut after: Vec<After>) -> Result<(), ApiError> {
         let turn = self.turn(vm, &update);
         let (record, old) = (&update.before.value, update.before.value.spec());
         let is_changed = *old != update.spec;
         if !is_changed && turn.power == Power::Stays {
             self.unchanged += 1;
             return Ok(());
+        }
+        self.take_ports(vm.id, &update.spec, old)?;
+        let restarts = matches!(turn.power, Power::Restarts | Power::OffMeanwhile);
+        if restarts {
+            // One at a time, so that a mistake stops one VM and not all.
+            after.extend(self.last_restart.map(After::done));
         }
         let shown_before = self.shown_spec(old, &vm.request, Some(old));
         let shown_after = self.shown_spec(&update.spec, &vm.request, Some(old));
@@ -370,7 +404,7 @@ impl Planning<'_> {
             vm_before: Some(shown_before),
             vm_after: Some(shown_after),
             at_next_start: turn.at_next_start,
-            restarts: matches!(turn.power, Power::Restarts | Power::OffMeanwhile),
+            restarts,
             ..shown("vm", &vm.name, Action::Update)
         };
         let seen = format!("{} {}", record.generation(), secret_of(&update.spec));
@@ -383,7 +417,21 @@ impl Planning<'_> {
         let next = record.with_spec(update.spec)?;
         self.draft.put(next.into(), update.before.revision);
         let at = self.push(change, Work::UpdateVm(Box::new(changed)), after, &seen);
+        if restarts {
+            self.last_restart = Some(at);
+        }
         self.made(&vm.name, at);
+        Ok(())
+    }
+
+    /// Reserves the new exposed ports of a VM. Another VM of this plan may have taken one since the update was checked.
+    fn take_ports(&mut self, vm: VmId, new: &VmSpec, old: &VmSpec) -> Result<(), ApiError> {
+        if let Some((field, problem)) = exposed::refusals(&self.draft, new, Some(old)).into_iter().next() {
+            return Err(ApiError::Field { field, problem });
+        }
+        for exposed in &new.exposed_ports {
+            self.draft.exposed_ports.insert(exposed.port, Stored::new(vm, 0));
+        }
         Ok(())
     }
 

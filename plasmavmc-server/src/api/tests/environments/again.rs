@@ -201,3 +201,70 @@ async fn a_guest_that_cannot_power_off_is_stopped_by_force_only_if_allowed() {
     nothing.force = true;
     assert_eq!(done(backend, &nothing).await, ["delete vm web"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn vms_restart_one_after_the_other_and_those_that_others_need_first() {
+    let (cluster, _controller) = Played::led(1).await;
+    let backend = &cluster.backend;
+    let declared = |memory_mb| {
+        let vm = |name: &str, depends_on| api::CreateVmRequest {
+            memory_mb,
+            depends_on,
+            ..small(name)
+        };
+        // Played hosts have no guest agents, so their VMs never become ready.
+        let mut db = needs("db");
+        db[0].set_until(api::DependencyReached::Running);
+        shop([vm("web", db), vm("db", Vec::new()), vm("other", Vec::new())])
+    };
+    done(backend, &declared(64)).await;
+    let request = PlanEnvironmentRequest {
+        restart: true,
+        ..declared(128)
+    };
+    let mut answers = begun(backend, &Arc::default(), &request).await.unwrap();
+    let plan = answers.next().await.unwrap().unwrap().plan.unwrap();
+    let (mut restarting, mut order) = (BTreeSet::new(), Vec::new());
+    while let Some(answer) = answers.next().await {
+        let answer = answer.unwrap();
+        let name = plan.changes[answer.change as usize].name.as_str();
+        match answer.state() {
+            State::Running => drop(restarting.insert(name)),
+            State::Done => order.extend(restarting.take(name).or(Some(name))),
+            _ => {}
+        }
+        assert!(restarting.len() <= 1, "{restarting:?}");
+    }
+    order.retain(|name| *name != "other");
+    assert_eq!(order, ["db", "web"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_exposed_port_moves_to_another_vm_but_never_to_two() {
+    let (cluster, _controller) = Played::led(1).await;
+    let backend = &cluster.backend;
+    create_network(backend, private("blue", "")).await.unwrap();
+    let declared = |vms: &[(&str, &[u32])]| {
+        shop(vms.iter().map(|(name, ports)| {
+            let ports = ports.iter().map(|&port| api::ExposedPort { port, guest_port: 80 });
+            api::CreateVmRequest {
+                exposed_ports: ports.collect(),
+                ..plugged(name, "blue", "")
+            }
+        }))
+    };
+    done(backend, &declared(&[("a", &[81]), ("b", &[80])])).await;
+    for (vms, why) in [
+        ([("a", &[80][..]), ("b", &[81])], "wait for each other's exposed ports"),
+        ([("a", &[82]), ("b", &[82])], "is 82, which VM a has"),
+    ] {
+        let refused = plan(backend, &declared(&vms)).await;
+        check(refused, Code::InvalidArgument, "INVALID_ARGUMENT", why);
+    }
+    let moved = declared(&[("new", &[81]), ("a", &[80]), ("b", &[])]);
+    assert_eq!(
+        done(backend, &moved).await,
+        ["update vm b", "update vm a", "create vm new"]
+    );
+    assert_eq!(done(backend, &moved).await.len(), 0);
+}

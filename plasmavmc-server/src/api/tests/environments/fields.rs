@@ -1,4 +1,4 @@
-//! Every field of a VM can be declared without ever causing a change by itself.
+//! Every field of a VM, a network and an image can be declared without ever causing a change by itself.
 
 use api::disk_location::Location;
 
@@ -166,5 +166,103 @@ async fn a_field_that_is_declared_stays_and_one_that_is_removed_is_the_only_chan
         let without = plan(backend, &shop([without])).await.unwrap();
         let found: Vec<&str> = without.changes.iter().flat_map(differences).collect();
         assert_eq!(found, expected, "{:#?}", without.changes);
+    }
+}
+
+/// The fields of a message of the API, so that a new one is tested as soon as it exists.
+fn fields_of(message: &str) -> Vec<String> {
+    let set = <prost_types::FileDescriptorSet as prost::Message>::decode(plasmavmc_proto::DESCRIPTORS).unwrap();
+    let mut messages = set.file.into_iter().flat_map(|file| file.message_type);
+    let found = messages.find(|known| known.name() == message).unwrap();
+    found.field.iter().map(|field| field.name().to_owned()).collect()
+}
+
+fn with_network(network: api::Network) -> PlanEnvironmentRequest {
+    let mut request = shop([]);
+    request.environment.as_mut().unwrap().networks = vec![network];
+    request
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_field_of_a_network_stays_and_its_change_is_carried_out_or_refused() {
+    let (cluster, _controller) = Played::led(2).await;
+    let backend = &cluster.backend;
+    for (number, field) in fields_of("Network").iter().enumerate() {
+        let mut plain = private(&format!("with-{field}"), "");
+        if ["bridge", "bridges", "direct", "vlan"].contains(&field.as_str()) {
+            plain.bridge = format!("br{number}");
+        }
+        let (mut first, mut second) = (plain.clone(), plain);
+        match field.as_str() {
+            // The name says which network is meant, and the others are only shown.
+            "name" | "hosts" | "cards" => continue,
+            "bridge" => second.bridge = "other".to_owned(),
+            "bridges" => first.bridges = [("h1".to_owned(), "other".to_owned())].into(),
+            "subnet" => (first.subnet, second.subnet) = ("10.7.0.0/24".to_owned(), "10.8.0.0/24".to_owned()),
+            "isolated" => first.isolated = true,
+            "direct" => first.direct = true,
+            "vlan" => (first.vlan, second.vlan) = (30, 40),
+            _ => panic!("field {field} has no sample"),
+        }
+        let (first, second) = (with_network(first), with_network(second));
+        assert_eq!(done(backend, &first).await, [format!("create network with-{field}")]);
+        let before = cluster.cache.read(written);
+        assert_eq!(done(backend, &first).await, [""; 0], "{field}");
+        if field.starts_with("bridge") {
+            assert!(cluster.cache.read(written) == before, "{field}");
+            assert_eq!(done(backend, &second).await, [format!("update network with-{field}")]);
+            assert_eq!(done(backend, &second).await, [""; 0], "{field}");
+        } else {
+            let refused = begun(backend, &Arc::default(), &second).await.map(drop);
+            assert!(refused.unwrap_err().to_string().contains("only the bridges"), "{field}");
+            assert!(cluster.cache.read(written) == before, "{field}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_image_is_pulled_again_if_a_field_says_that_it_is_another_one() {
+    let (cluster, _controller) = Played::led(1).await;
+    let declared = api::PullImageRequest {
+        name: "router".to_owned(),
+        url: "https://nas.lan/latest.qcow2".to_owned(),
+        sha256: "AB".repeat(32),
+        user: "admin".to_owned(),
+        ..Default::default()
+    };
+    let image = Image {
+        name: ImageName::new("router").unwrap(),
+        digest: ImageDigest::new([1; 32]),
+        size_mb: 8,
+        file_bytes: 8,
+        source: declared.url.clone(),
+        published: "ab".repeat(32),
+        user: Some(plasmavmc_types::UserName::new("admin").unwrap()),
+        created_at_ms: 0,
+        iso: false,
+    };
+    let write = Transaction::new().expect_absent(Key::Image(image.name.clone()));
+    cluster.write(write.put(image)).await;
+    let reasons = async |image: api::PullImageRequest| {
+        let mut request = shop([]);
+        request.environment.as_mut().unwrap().images = vec![image];
+        let changes = plan(&cluster.backend, &request).await.unwrap().changes;
+        changes.into_iter().map(|change| change.reason).collect::<String>()
+    };
+    assert_eq!(reasons(declared.clone()).await, "");
+    for field in fields_of("PullImageRequest") {
+        let (mut changed, mut left_out) = (declared.clone(), declared.clone());
+        let (changed_text, left_out_text, expected) = match field.as_str() {
+            // They say which image is meant, and how it is pulled.
+            "name" | "format" | "pool" | "replace" => continue,
+            "url" => (&mut changed.url, &mut left_out.url, "another address"),
+            "sha256" => (&mut changed.sha256, &mut left_out.sha256, "checksum has changed"),
+            "user" => (&mut changed.user, &mut left_out.user, "user has changed"),
+            _ => panic!("field {field} has no sample"),
+        };
+        changed_text.replace_range(..1, "c");
+        left_out_text.clear();
+        assert!(reasons(changed).await.ends_with(expected), "{field}");
+        assert_eq!(reasons(left_out).await, "", "{field}");
     }
 }
