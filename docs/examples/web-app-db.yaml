@@ -32,6 +32,7 @@ vms:
           echo "listen_addresses = '*'" > /etc/postgresql/15/main/conf.d/listen.conf
           systemctl restart postgresql
         check: systemctl is-active postgresql && test -e /etc/postgresql/15/main/conf.d/listen.conf
+        timeout_s: 1800 # Slow hosts need more than the usual 10 minutes.
 
   shop-app:
     depends_on: [shop-db]

@@ -92,7 +92,7 @@ enum Command {
     /// Break things on purpose and check that nothing was lost; the last line is one JSON object
     #[command(
         after_help = "Kinds: kv, corrupt, follower, adopt, channel, api, failpoints, comeback, ha, crowd, life, debian, \
-                             patch, tls, apply\n\n\
+                             patch, tls, apply, examples\n\n\
                             `cargo xtask torture kv --help` lists the options of a kind."
     )]
     Torture(Forwarded),

@@ -36,7 +36,15 @@ pub fn bench(checkout: &Checkout, kind: &str, options: &[OsString]) -> Result<Ex
 
 pub fn torture(checkout: &Checkout, kind: &str, options: &[OsString]) -> Result<ExitCode> {
     match kind {
-        "adopt" | "apply" | "channel" | "failpoints" | "crowd" | "ha" | "life" => {
+        "apply" | "life" => {
+            guest::ensure_all(checkout)?;
+            become_binary(checkout, Purpose::Test, "plasmavmc-torture", kind, options)
+        }
+        "examples" => {
+            guest::ensure_mirror(checkout)?;
+            become_binary(checkout, Purpose::Test, "plasmavmc-torture", kind, options)
+        }
+        "adopt" | "channel" | "failpoints" | "crowd" | "ha" => {
             guest::ensure_micro(checkout)?;
             become_binary(checkout, Purpose::Test, "plasmavmc-torture", kind, options)
         }
@@ -51,7 +59,7 @@ pub fn torture(checkout: &Checkout, kind: &str, options: &[OsString]) -> Result<
             "torture",
             kind,
             "kv, corrupt, follower, adopt, channel, api, failpoints, comeback, ha, crowd, life, debian, patch, tls, \
-             apply",
+             apply, examples",
         )),
     }
 }

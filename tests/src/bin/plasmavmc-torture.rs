@@ -50,6 +50,8 @@ enum Command {
     Patch(patch::Options),
     /// One file is applied again and again, while the client, a server or a host dies.
     Apply(environment::torture::Options),
+    /// The examples of the documentation, with Debian guests that install their packages and containers.
+    Examples(environment::examples::Options),
     /// The key of the cluster is replaced again and again, while hosts fail and everybody calls.
     Tls(tls::Options),
     #[command(hide = true)]
@@ -90,6 +92,9 @@ fn main() -> ExitCode {
         Command::Patch(options) => patch::run(&options).and_then(|report| print(&report, report.is_success())),
         Command::Apply(options) => {
             environment::torture::run(&options).and_then(|report| print(&report, report.is_success()))
+        }
+        Command::Examples(options) => {
+            environment::examples::run(&options).and_then(|report| print(&report, report.is_success()))
         }
         Command::Tls(options) => tls::run(&options).and_then(|report| print(&report, report.is_success())),
         Command::VmOwner(at) => block_on(adopt::run_owner(&at)).map(|()| true),

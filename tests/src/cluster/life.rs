@@ -10,7 +10,7 @@ use plasmavmc_proto::api::{
 };
 use serde::Serialize;
 
-use super::{Client, Cluster, Programs, Site, micro, until};
+use super::{Client, Cluster, Programs, Site, debian, micro, until};
 use crate::bench_vm::percentile;
 
 /// Long enough for a guest to power off and boot under TCG.
@@ -38,7 +38,10 @@ pub struct Options {
     /// Leave out the guests that misbehave
     #[arg(long)]
     pub well_behaved: bool,
-    /// At most 5 of each
+    /// How many times a Debian guest is restarted, and how many times it is rebooted
+    #[arg(long, default_value_t = 5)]
+    pub debian: u32,
+    /// At most 5 of each, and no Debian guest
     #[arg(long)]
     pub quick: bool,
 }
@@ -49,6 +52,9 @@ pub struct Report {
     /// Restarts and reboots after which the guest had booted anew.
     pub restarts: u32,
     pub reboots: u32,
+    /// The same of the Debian guest.
+    pub debian_restarts: u32,
+    pub debian_reboots: u32,
     /// Orders to guests that misbehaved as expected.
     pub misbehaved: u32,
     /// Restarts and reboots that were handled correctly although the server was killed.
@@ -144,6 +150,13 @@ async fn all(cluster: &Cluster, options: &Options) -> Result<Report> {
         life.begins_afresh().await?;
     }
     life.client.delete(&life.id, true).await?;
+    if options.debian > 0 && !options.quick {
+        life.id = life.client.running(debian("debian")?).await?.id;
+        life.answers_anew("", PATIENCE).await?;
+        (life.report.debian_restarts, _) = life.rounds(Order::Restart, options.debian).await?;
+        (life.report.debian_reboots, _) = life.rounds(Order::Reboot, options.debian).await?;
+        life.client.delete(&life.id, true).await?;
+    }
     let left = cluster.until_no_debris(&life.client, PATIENCE).await;
     life.judged("the end", left);
     life.report.seconds = begun.elapsed().as_secs_f64();

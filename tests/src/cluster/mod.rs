@@ -40,5 +40,5 @@ pub use images::{PUBLISHER, Publisher, offer, run_tool, small_images};
 pub use lab::{HostedCluster, SHARED_POOL};
 pub use node::Node;
 pub use programs::{Programs, SERVER_ENV};
-pub use specs::{bare, card_in, in_network, micro, pool_disk};
+pub use specs::{bare, card_in, debian, in_network, micro, pool_disk};
 pub use wait::{measured, until};

@@ -3,14 +3,35 @@
 use anyhow::{Context, Result};
 use plasmavmc_proto::api::disk_location::Location;
 use plasmavmc_proto::api::{
-    Affinity, AgentPolicy, CreateVmRequest, DirectBoot, Disk, DiskLocation, Display, HaPolicy, Nic, Volume, nic,
+    Affinity, AgentPolicy, BackingImage, CreateVmRequest, DirectBoot, Disk, DiskFormat, DiskLocation, Display,
+    HaPolicy, Nic, Volume, nic,
 };
 
-use crate::vms::guest;
+use crate::vms::{debian_disk, guest};
 
 /// The micro guest, which has a guest agent. `words` are its tasks, passed to its init on the kernel command line.
 pub fn micro(name: &str, words: &str) -> Result<CreateVmRequest> {
-    let directory = guest("micro")?;
+    booted_directly("micro", name, words)
+}
+
+/// The debian guest on a clone of its disk, without cloud-init, which would take half of each boot.
+pub fn debian(name: &str) -> Result<CreateVmRequest> {
+    let mut request = booted_directly("debian", name, "cloud-init=disabled")?;
+    request.memory_mb = 512;
+    let mut root = pool_disk("default", name);
+    root.size_mb = 4096;
+    root.backing = vec![BackingImage {
+        location: Some(DiskLocation {
+            location: Some(Location::Path(debian_disk()?.display().to_string())),
+        }),
+        format: DiskFormat::Qcow2.into(),
+    }];
+    request.disks = vec![root];
+    Ok(request)
+}
+
+fn booted_directly(kind: &str, name: &str, words: &str) -> Result<CreateVmRequest> {
+    let directory = guest(kind)?;
     let own = std::fs::read_to_string(directory.join("cmdline")).context("reading the guest's command line")?;
     let path = |file: &str| directory.join(file).to_string_lossy().into_owned();
     let mut request = bare(name);

@@ -3,7 +3,7 @@
 mod place;
 mod specs;
 
-pub use place::{GUESTS_ENV, Place, guard_binary, guest};
+pub use place::{GUESTS_ENV, Place, built, guard_binary, guest};
 pub use specs::{
     boot_id, debian, debian_disk, disk, has_agent, has_booted, micro, paused, said_of_disk, tells_of_repair,
 };

@@ -22,6 +22,11 @@ const GUARD_ENV: &str = "PLASMAVMC_GUARD_BIN";
 
 /// A directory that `cargo xtask guest-image NAME` created.
 pub fn guest(name: &str) -> Result<PathBuf> {
+    built(name, "kernel")
+}
+
+/// The directory that `cargo xtask guest-image NAME` has built, which has this file.
+pub fn built(name: &str, file: &str) -> Result<PathBuf> {
     let directory = match std::env::var_os(GUESTS_ENV) {
         Some(guests) => PathBuf::from(guests).join(name),
         None => {
@@ -36,7 +41,7 @@ pub fn guest(name: &str) -> Result<PathBuf> {
         }
     };
     ensure!(
-        directory.join("kernel").is_file() && directory.join("initrd").is_file(),
+        directory.join(file).is_file(),
         "no guest in {}: build it with `cargo xtask guest-image {name}`, or name the directory that holds {name}/ in \
          {GUESTS_ENV}",
         directory.display()

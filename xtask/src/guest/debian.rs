@@ -18,6 +18,8 @@ use anyhow::{Context, Result, bail};
 use super::recipe::Recipe;
 use crate::step;
 
+/// The file beside the disk that lists its packages, in the format of dpkg.
+pub const INSTALLED: &str = "installed";
 const SUITE: &str = "bookworm";
 const PACKAGES: &[&str] = &[
     "systemd-sysv",
@@ -60,6 +62,11 @@ const FILES: &[(&str, &str)] = &[
     (
         "etc/cloud/cloud.cfg.d/90_plasmavmc.cfg",
         include_str!("files/debian-datasource.cfg"),
+    ),
+    // Tests that let guests install packages play a mirror there.
+    (
+        "etc/apt/sources.list",
+        "deb [trusted=yes] http://10.77.0.1:5000/debian ./\n",
     ),
     ("etc/fstab", "LABEL=plasma-root / ext4 errors=remount-ro 0 1\n"),
     ("etc/hostname", "debian\n"),
@@ -104,6 +111,7 @@ pub fn build(scratch: &Path, output: &Path) -> Result<()> {
     copy(&newest(&boot, "vmlinuz-")?, &output.join("kernel"))?;
     copy(&newest(&boot, "initrd.img-")?, &output.join("initrd"))?;
     write(&output.join("cmdline"), COMMAND_LINE)?;
+    copy(&root.join("var/lib/dpkg/status"), &output.join(INSTALLED))?;
     make_disk(scratch, &root, output)
 }
 

@@ -14,6 +14,7 @@ mod cpio;
 mod debian;
 mod kernel;
 mod micro;
+mod mirror;
 mod modules;
 mod packages;
 mod recipe;
@@ -40,6 +41,8 @@ pub enum Kind {
     Micro,
     /// Debian 12 on a disk, with systemd, cloud-init, the guest agent and a SSH server (needs root to build)
     Debian,
+    /// The packages that the examples of the documentation install in the debian guest
+    Mirror,
 }
 
 impl Kind {
@@ -47,6 +50,7 @@ impl Kind {
         match self {
             Kind::Micro => "micro",
             Kind::Debian => "debian",
+            Kind::Mirror => "mirror",
         }
     }
 
@@ -54,6 +58,7 @@ impl Kind {
         match self {
             Kind::Micro => micro::recipe(),
             Kind::Debian => debian::recipe(),
+            Kind::Mirror => mirror::recipe(),
         }
         .key()
     }
@@ -61,24 +66,24 @@ impl Kind {
     fn files(self) -> &'static [&'static str] {
         match self {
             Kind::Micro => &["kernel", "bzimage", "initrd", "cmdline"],
-            Kind::Debian => &["kernel", "initrd", "cmdline", "disk.qcow2"],
+            Kind::Debian => &["kernel", "initrd", "cmdline", "disk.qcow2", debian::INSTALLED],
+            Kind::Mirror => &["debian/Packages", "busybox"],
         }
     }
 
-    fn build(self, scratch: &Path, output: &Path) -> Result<()> {
+    fn build(self, guests: &Path, scratch: &Path, output: &Path) -> Result<()> {
         match self {
             Kind::Micro => micro::build(scratch, output),
             Kind::Debian => debian::build(scratch, output),
+            Kind::Mirror => mirror::build(scratch, output, &guests.join(Kind::Debian.name())),
         }
     }
 }
 
 /// Builds every guest that tests boot, unless it is cached.
 pub fn ensure_all(checkout: &Checkout) -> Result<()> {
-    for kind in Kind::value_variants() {
-        ensure(checkout, *kind)?;
-    }
-    Ok(())
+    ensure_micro(checkout)?;
+    ensure_debian(checkout)
 }
 
 /// Builds the guest of demonstrations and benchmarks, unless it is cached.
@@ -89,6 +94,11 @@ pub fn ensure_micro(checkout: &Checkout) -> Result<()> {
 /// Builds the guest whose disk is a whole distribution, unless it is cached.
 pub fn ensure_debian(checkout: &Checkout) -> Result<()> {
     ensure(checkout, Kind::Debian).map(drop)
+}
+
+/// Builds the debian guest and the packages that it can install, unless they are cached.
+pub fn ensure_mirror(checkout: &Checkout) -> Result<()> {
+    ensure(checkout, Kind::Mirror).map(drop)
 }
 
 /// Builds the guest unless it is cached; the last line, on stdout, is its directory.
@@ -104,6 +114,9 @@ fn ensure(checkout: &Checkout, kind: Kind) -> Result<PathBuf> {
             "guests are built for x86_64 only, and this machine is {}",
             std::env::consts::ARCH
         );
+    }
+    if kind == Kind::Mirror {
+        ensure_debian(checkout)?;
     }
     let guests = &checkout.guests();
     let directory = guests.join(kind.name());
@@ -129,7 +142,7 @@ fn ensure(checkout: &Checkout, kind: Kind) -> Result<PathBuf> {
     for new in [&scratch, &output] {
         std::fs::create_dir(new).with_context(|| format!("cannot make {}", new.display()))?;
     }
-    kind.build(&scratch, &output)?;
+    kind.build(guests, &scratch, &output)?;
     for name in kind.files() {
         if !output.join(name).is_file() {
             bail!("the build of the {} guest made no {name}", kind.name());

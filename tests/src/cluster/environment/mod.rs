@@ -1,8 +1,11 @@
 //! `plasmavmc diff` and `apply` with real programs.
 //!
-//! [`torture`] kills what takes part in an apply, [`bench`] measures an apply that has nothing to do.
+//! [`torture`] kills what takes part in an apply, [`bench`] measures an apply that has nothing to do, and
+//! [`examples`] applies the files of the documentation.
 
 pub mod bench;
+pub mod examples;
+mod mirror;
 pub mod torture;
 mod typed;
 

@@ -15,10 +15,11 @@ use rand::{RngExt, SeedableRng};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
-use super::{APPLIED_WITHIN, Typed, apply, begin_apply, micro_guests, until_idle};
+use super::{APPLIED_WITHIN, Typed, apply, begin_apply, micro_guests, typed, until_idle};
 use crate::cluster::ha::torture::{Seen, until_all_run};
 use crate::cluster::ha::{Sampler, Striker, leader};
 use crate::cluster::{Client, HostedCluster, until};
+use crate::vms::debian_disk;
 
 const HOSTS: usize = 3;
 /// Chains of three VMs, each of which needs the one before it.
@@ -30,6 +31,9 @@ const MOST_RUNS: usize = 5;
 const UNDISTURBED: Duration = Duration::from_secs(30);
 /// Long enough for a host to be fenced.
 const LONGEST_ABSENCE_MS: u64 = 8000;
+/// With `--debian`, these boot from an image.
+const DEBIAN: [&str; 2] = ["db-1", "db-2"];
+const IMAGE: &str = "debian-12";
 const REMOVED_WITHIN: Duration = Duration::from_secs(180);
 
 #[derive(Debug, Clone, clap::Args)]
@@ -40,6 +44,9 @@ pub struct Options {
     /// The same seed gives the same moments
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
+    /// Two of the VMs are Debian guests from an image, and others need them
+    #[arg(long)]
+    pub debian: bool,
     /// One round for each kind of kill
     #[arg(long)]
     pub quick: bool,
@@ -111,7 +118,12 @@ pub fn run(options: &Options) -> Result<Report> {
 async fn rage(cluster: &HostedCluster, sampler: &Sampler, options: &Options) -> Result<Report> {
     let needs = chains();
     let file = cluster.lab().directory().join("torture.yaml");
-    std::fs::write(&file, declared(&needs)?.to_string())?;
+    std::fs::write(&file, declared(&needs, options.debian)?.to_string())?;
+    if options.debian {
+        let disk = debian_disk()?.display().to_string();
+        let import = ["image", "import", &disk, "--replace", "--name", IMAGE];
+        typed(cluster, 0, &import, APPLIED_WITHIN).await?.with_status(0)?;
+    }
     let mut torture = Torture {
         striker: Striker {
             cluster,
@@ -125,7 +137,7 @@ async fn rage(cluster: &HostedCluster, sampler: &Sampler, options: &Options) -> 
         report: Report::default(),
     };
     let rounds = if options.quick { Kill::ALL.len() } else { options.rounds };
-    for (round, kill) in Kill::ALL.into_iter().cycle().take(rounds).enumerate() {
+    for (round, kill) in Kill::ALL.into_iter().rev().cycle().take(rounds).enumerate() {
         torture.report.rounds += 1;
         if let Err(error) = torture.round(kill).await {
             let problem = format!("round {round}, {kill:?}: {error:#}");
@@ -152,17 +164,20 @@ fn chains() -> BTreeMap<String, Option<String>> {
     needs
 }
 
-fn declared(needs: &BTreeMap<String, Option<String>>) -> Result<Value> {
+fn declared(needs: &BTreeMap<String, Option<String>>, with_debian: bool) -> Result<Value> {
+    let micro = micro_guests()?;
+    let debian = json!({ "vcpus": 1, "memory_mb": 512, "disks": { "root": { "image": IMAGE, "size_mb": 4096 } } });
     let vms = needs.iter().map(|(name, needed)| {
         let depends_on: Vec<Value> = needed.iter().map(|vm| json!({ "vm": vm, "until": "ready" })).collect();
-        (name.clone(), json!({ "depends_on": depends_on }))
+        let is_debian = with_debian && DEBIAN.contains(&name.as_str());
+        let template = if is_debian { "debian" } else { "micro" };
+        (name.clone(), json!({ "template": template, "depends_on": depends_on }))
     });
     let vms: Map<String, Value> = vms.collect();
-    let mut defaults = micro_guests()?;
-    defaults["nics"] = json!({ "net0": { "named": NETWORK } });
     Ok(json!({
         "environment": "torture",
-        "defaults": defaults,
+        "defaults": { "nics": { "net0": { "named": NETWORK } } },
+        "templates": { "micro": micro, "debian": debian },
         "networks": { NETWORK: {} },
         "vms": vms,
     }))
