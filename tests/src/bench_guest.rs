@@ -19,8 +19,8 @@ use rustix::time::{ClockId, clock_gettime};
 use serde_json::Value;
 
 use crate::bench_vm::rounded;
+use crate::vms::agent_binary;
 
-const AGENT_ENV: &str = "PLASMAVMC_AGENT_BIN";
 pub const AGENT_DISK_MB: u64 = 256;
 const LOADER: &str = "ld-linux-x86-64.so.2";
 const RUN: &str = "echo $$ >/run/reporter
@@ -79,30 +79,6 @@ impl Drop for Agent {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
-}
-
-/// The agent built beside this program.
-pub fn agent_binary() -> Result<PathBuf> {
-    if let Some(path) = std::env::var_os(AGENT_ENV) {
-        return Ok(PathBuf::from(path));
-    }
-    let program = std::env::current_exe()?;
-    let mut beside = program
-        .ancestors()
-        .skip(1)
-        .take(2)
-        .map(|above| above.join("plasmavmc-agent"));
-    beside
-        .find(|path| path.is_file())
-        .with_context(|| format!("no `plasmavmc-agent` beside this program: build it, or name it in {AGENT_ENV}"))
-}
-
-/// Puts a copy of the agent into a directory that is as small as the one in the package.
-pub fn stripped_agent(directory: &Path) -> Result<PathBuf> {
-    let (built, stripped) = (agent_binary()?, directory.join("plasmavmc-agent"));
-    let words = ["-o", &stripped.display().to_string(), &built.display().to_string()];
-    crate::cluster::run_tool("strip", &words, directory)?;
-    Ok(stripped)
 }
 
 /// Makes a disk for the micro guest with the agent and its libraries, because the guest has only those of qemu-ga. The

@@ -70,7 +70,9 @@ async fn ensure(context: &Context, vm: String) -> Result<(), Failure> {
     })?;
     if !answer.not_installed.is_empty() {
         let why = &answer.not_installed;
-        screen.note(&format!("warning: plasmavmc-agent was not installed: {why}"));
+        screen.note(&format!(
+            "note: plasmavmc-agent, which 'vm usage' needs, was not installed: {why}"
+        ));
     }
     verdict(&health)
 }

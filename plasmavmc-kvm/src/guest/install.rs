@@ -34,6 +34,12 @@ const STEP_WITHIN: Duration = Duration::from_secs(60);
 const REPORTS_WITHIN: Duration = Duration::from_secs(30);
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
+const DECLINED: Installed = Installed::Skipped("the guest has masked or disabled its service");
+const NO_SYSTEMD: Installed = Installed::Skipped(
+    "the guest has no systemd. Copy /usr/share/plasmavmc/guest/plasmavmc-agent from a host, and let the guest run it",
+);
+const NO_PROGRAMS: Installed = Installed::Skipped("the guest agent of QEMU may not run programs");
+
 /// What an installation has done.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Installed {
@@ -45,9 +51,8 @@ pub enum Installed {
     Restarted,
     /// The guest has this program, and it reports.
     Already,
-    /// The owner of the guest has disabled or masked the service, or the guest has no systemd, or its guest agent may
-    /// not run programs.
-    NotWanted,
+    /// Nothing was changed, for this reason.
+    Skipped(&'static str),
 }
 
 impl Installed {
@@ -57,7 +62,7 @@ impl Installed {
             Self::New => Some("plasmavmc-agent is installed, and reports what the guest uses"),
             Self::Replaced => Some("plasmavmc-agent is replaced with the version of its host"),
             Self::Restarted => Some("plasmavmc-agent reports again"),
-            Self::Already | Self::NotWanted => None,
+            Self::Already | Self::Skipped(_) => None,
         }
     }
 }
@@ -80,7 +85,8 @@ pub enum InstallError {
 fn needed(said: &Said, sha256: &str, reports: bool) -> Installed {
     let is_declined = matches!(said.get("enabled"), "disabled" | "masked" | "masked-runtime");
     match said.get("sha256") {
-        _ if said.get("init") != "systemd" || is_declined => Installed::NotWanted,
+        _ if said.get("init") != "systemd" => NO_SYSTEMD,
+        _ if is_declined => DECLINED,
         "" => Installed::New,
         other if other != sha256 => Installed::Replaced,
         _ if reports => Installed::Already,
@@ -98,15 +104,15 @@ pub async fn install(machine: &Machine, path: &Path) -> Result<Installed, Instal
     let sha256 = format!("{:x}", Sha256::digest(&program));
     let take = async |arguments: &[&str]| step(machine.agent(), STEPS, PROGRAM, arguments, STEP_WITHIN).await;
     let said = match take(&["look"]).await {
-        Err(FileError::Agent(QgaError::Unsupported { .. })) => return Ok(Installed::NotWanted),
+        Err(FileError::Agent(QgaError::Unsupported { .. })) => return Ok(NO_PROGRAMS),
         said => Said::read(said?.as_bytes()),
     };
-    let has_it = said.get("sha256") == sha256;
+    let runs_it = said.get("sha256") == sha256 && said.get("enabled") == "enabled" && said.get("active") == "active";
     // After a boot, or a restart of this server, the first report may still be on its way.
-    let reports = has_it && said.get("enabled") == "enabled" && reports_since(machine, None).await;
+    let reports = runs_it && reports_since(machine, None).await;
     let needed = needed(&said, &sha256, reports);
     match needed {
-        Installed::NotWanted => return Ok(needed),
+        Installed::Skipped(_) => return Ok(needed),
         Installed::Already => return Ok(take(&["keep"]).await.map(|_| needed)?),
         Installed::Restarted => {}
         Installed::New | Installed::Replaced => {
@@ -155,13 +161,13 @@ mod tests {
 
     #[test]
     fn a_guest_gets_the_program_of_its_host_unless_its_owner_declines() {
-        use Installed::{Already, New, NotWanted, Replaced, Restarted};
+        use Installed::{Already, New, Replaced, Restarted};
         for (said, reports, expected) in [
-            ("", false, NotWanted),
+            ("", false, NO_SYSTEMD),
             ("init=systemd\nenabled=", false, New),
             ("init=systemd\nenabled=not-found", false, New),
-            ("init=systemd\nenabled=masked", false, NotWanted),
-            ("init=systemd\nenabled=disabled\nsha256=old", false, NotWanted),
+            ("init=systemd\nenabled=masked", false, DECLINED),
+            ("init=systemd\nenabled=disabled\nsha256=old", false, DECLINED),
             ("init=systemd\nenabled=enabled\nsha256=old", true, Replaced),
             ("init=systemd\nenabled=enabled\nsha256=new", true, Already),
             ("init=systemd\nenabled=enabled\nsha256=new", false, Restarted),

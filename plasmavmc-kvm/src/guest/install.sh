@@ -29,6 +29,7 @@ case $1 in
         [ -d /run/systemd/system ] || exit 0
         echo init=systemd
         echo "enabled=$(systemctl is-enabled $service 2>/dev/null)"
+        echo "active=$(systemctl is-active $service 2>/dev/null)"
         [ ! -e $program ] || echo "sha256=$(digest $program)"
         ;;
     swap)

@@ -47,7 +47,9 @@ impl Installer {
     /// Makes sure that a guest runs the program of this host.
     pub async fn ensure(&self, vm: VmId, machine: &Machine) -> Result<Installed, InstallError> {
         let Some(program) = &self.program else {
-            return Ok(Installed::NotWanted);
+            return Ok(Installed::Skipped(
+                "its host does not have the program that the setting guest_agent names",
+            ));
         };
         let _turn = self.turn(vm).await;
         let outcome = install(machine, program).await;

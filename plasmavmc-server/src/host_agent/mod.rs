@@ -186,13 +186,7 @@ impl HostAgent {
         let capacity = parts.config.capacity.own();
         let (rights, rights_seen) = watch::channel(Rights::default());
         let (provisioner, networking) = open_provisioner(&parts, &instance, &rights_seen, &stop).await?;
-        let AgentParts {
-            host,
-            kv,
-            cache,
-            voters,
-            ..
-        } = parts;
+        let AgentParts { host, kv, cache, .. } = parts;
         let (books, books_seen) = watch::channel(Books::default());
         let probes = Probes::new(host, instance.life.nonce, provisioner.pools());
         let mut inventory = Inventory::new(Arc::clone(&provisioner), probes, cache.clone(), books_seen);
@@ -218,7 +212,7 @@ impl HostAgent {
             cache,
             provisioner: Arc::clone(&provisioner),
             rights: rights_seen.clone(),
-            voters,
+            voters: parts.voters,
             books,
             consoles: consoles.clone(),
             installer: installer.clone(),

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use plasmavmc_kvm::guest::{self, ANSWERS_WITHIN, Finding, Health, Trouble, why_silent};
+use plasmavmc_kvm::guest::{self, ANSWERS_WITHIN, Finding, Health, Installed, Trouble, why_silent};
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::qga::QgaError;
 use plasmavmc_proto::api::guest_part::State;
@@ -113,6 +113,7 @@ pub async fn repair(place: &Member, request: RepairGuestRequest) -> Result<Repai
         // It goes on if the client leaves, so that a program that does not report is taken back.
         let (installer, machine) = (place.installer.clone(), machine.clone());
         match tokio::spawn(async move { installer.ensure(vm, &machine).await }).await {
+            Ok(Ok(Installed::Skipped(why))) => why.clone_into(&mut not_installed),
             Ok(Ok(installed)) => repaired.extend(installed.sentence().map(str::to_owned)),
             Ok(Err(error)) => not_installed = chain(&error),
             Err(error) => not_installed = chain(&error),

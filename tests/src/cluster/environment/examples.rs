@@ -14,9 +14,8 @@ use tokio::net::TcpStream;
 
 use super::mirror::{self, MIRROR};
 use super::{Said, typed};
-use crate::bench_guest::stripped_agent;
 use crate::cluster::{HostedCluster, PUBLISHER, Publisher, offer, until};
-use crate::vms::debian_disk;
+use crate::vms::{debian_disk, stripped_agent};
 
 const FILES: [(&str, &str); 3] = [
     ("one-vm.yaml", include_str!("../../../../docs/examples/one-vm.yaml")),

@@ -8,7 +8,8 @@ use plasmavmc_kvm::guest::{InstallError, Installed, install};
 use plasmavmc_kvm::machine::Machine;
 
 use super::run_script;
-use crate::bench_guest::{reported, stripped_agent};
+use crate::bench_guest::reported;
+use crate::vms::stripped_agent;
 
 /// Passes the checks before the swap, and then says nothing.
 const SILENT: &str = "#!/bin/sh\n[ \"$1\" = --version ] || exec sleep 1000\n";
@@ -37,6 +38,8 @@ pub async fn is_installed_and_replaced(machine: &Machine, directory: &Path) -> R
     let report = reported(&machine.channels().telemetry, Instant::now()).await?;
     ensure!(report.file_systems.iter().any(|disk| disk.path == "/"), "{report:?}");
     check(&first, Installed::Already).await?;
+    run_script(machine, "systemctl stop plasmavmc-agent").await?;
+    check(&first, Installed::Restarted).await?;
     check(&second, Installed::Replaced).await?;
 
     let outcome = offer(&first[..1000]).await?;
@@ -45,6 +48,7 @@ pub async fn is_installed_and_replaced(machine: &Machine, directory: &Path) -> R
     check(&second, Installed::Already).await?;
 
     run_script(machine, "systemctl mask --now plasmavmc-agent").await?;
-    check(&first, Installed::NotWanted).await?;
+    let outcome = offer(&first).await?;
+    ensure!(matches!(outcome, Ok(Installed::Skipped(_))), "{outcome:?}");
     run_script(machine, "[ \"$(ls -A /usr/local/sbin)\" = plasmavmc-agent ]").await
 }

@@ -1,0 +1,32 @@
+//! The plasmavmc-agent under test.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+
+const AGENT_ENV: &str = "PLASMAVMC_AGENT_BIN";
+
+/// The agent built beside this program.
+pub fn agent_binary() -> Result<PathBuf> {
+    if let Some(path) = std::env::var_os(AGENT_ENV) {
+        return Ok(PathBuf::from(path));
+    }
+    let program = std::env::current_exe()?;
+    let mut beside = program
+        .ancestors()
+        .skip(1)
+        .take(2)
+        .map(|above| above.join("plasmavmc-agent"));
+    beside
+        .find(|path| path.is_file())
+        .with_context(|| format!("no `plasmavmc-agent` beside this program: build it, or name it in {AGENT_ENV}"))
+}
+
+/// Puts a copy of the agent into a directory that is as small as the one in the package.
+pub fn stripped_agent(directory: &Path) -> Result<PathBuf> {
+    let (built, stripped) = (agent_binary()?, directory.join("plasmavmc-agent"));
+    let status = Command::new("strip").arg("-o").arg(&stripped).arg(built).status();
+    ensure!(status.context("running strip")?.success(), "strip has failed");
+    Ok(stripped)
+}
