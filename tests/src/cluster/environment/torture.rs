@@ -337,12 +337,15 @@ impl Torture<'_> {
     /// Removes what a round has created.
     async fn remove_all(&self) -> Result<()> {
         let client = self.striker.cluster.client(0)?;
+        // The sampler also sees the QEMUs of other clusters on this machine.
+        let mut deleted = BTreeSet::new();
         until("an empty cluster", REMOVED_WITHIN, async || {
             // If the round failed, a server may still create VMs.
             let open = client.open_operations().await?;
             ensure!(open.is_empty(), "{open:?}");
             for vm in client.list().await? {
                 client.delete(&vm.id, true).await?;
+                deleted.insert(vm.id);
             }
             for name in networks(&client).await?.difference(&self.networks) {
                 let request = DeleteNetworkRequest { name: name.clone() };
@@ -354,7 +357,11 @@ impl Torture<'_> {
                 let request = ForgetEnvironmentRequest { name: known.name };
                 client.environments().forget_environment(request).await?;
             }
-            let left = (client.list().await?.len(), self.sampler.executing().len());
+            let executing = self.sampler.executing().into_keys();
+            let left = (
+                client.list().await?.len(),
+                executing.filter(|vm| deleted.contains(vm)).count(),
+            );
             ensure!(left == (0, 0), "{} VMs and {} processes are left", left.0, left.1);
             anyhow::Ok(())
         })
