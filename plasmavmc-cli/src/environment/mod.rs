@@ -121,11 +121,12 @@ pub async fn apply_declared(
         digest: plan.digest.clone(),
     };
     let (changes, ended) = follow::carry_out(context, &name, &plan.changes, request).await;
+    let later = waiting_text(&plan);
     let notes = plan.notes;
     let applied = Applied { changes, notes };
     let done = || {
         format!(
-            "environment {name} is as declared; changes made: {}",
+            "environment {name} is as declared; changes made: {}{later}",
             applied.changes.len()
         )
     };
@@ -133,6 +134,17 @@ pub async fn apply_declared(
         Ok(()) => screen.value(&applied, done),
         Err(failure) if is_for_people => Err(failure),
         Err(failure) => screen.value(&applied, String::new).and(Err(failure)),
+    }
+}
+
+/// Names the VMs that have some of their changes only after their next start.
+fn waiting_text(plan: &EnvironmentPlan) -> String {
+    let changes = plan.changes.iter();
+    let waiting = changes.filter(|change| !change.at_next_start.is_empty() && !change.restarts);
+    let names: Vec<&str> = waiting.map(|change| change.name.as_str()).collect();
+    match names.is_empty() {
+        true => String::new(),
+        false => format!("\nchanges wait for the next start of: {}", names.join(", ")),
     }
 }
 

@@ -17,7 +17,7 @@ use crate::api::caller::Identity;
 use crate::api::error::ApiError;
 use crate::api::images::{self, Expected};
 
-const LOGGED: &str = include_str!("logged.sh");
+const RUN: &str = include_str!("script.sh");
 /// How much of the output of a script is shown.
 const OUTPUT_BYTES: usize = 4 << 10;
 /// How much longer than the program itself the call may take.
@@ -60,10 +60,8 @@ impl CallsOf {
 
 /// The arguments of the shell that runs a script.
 fn arguments(script: String, log: Option<String>) -> Vec<String> {
-    match log {
-        Some(log) => vec!["-c".to_owned(), LOGGED.to_owned(), "sh".to_owned(), log, script],
-        None => vec!["-c".to_owned(), script],
-    }
+    let words = ["-c", RUN, "sh"].map(str::to_owned);
+    words.into_iter().chain([log.unwrap_or_default(), script]).collect()
 }
 
 #[async_trait]
@@ -124,9 +122,18 @@ mod tests {
         let log = directory.path().join("new/script.log");
         for log in [&log, Path::new("/proc/read-only/script.log")] {
             let ended = begin("echo done; exit 3", log).wait_with_output().unwrap();
-            assert_eq!((ended.status.code(), &ended.stdout[..]), (Some(3), &b"done\n"[..]));
+            assert_eq!(
+                (ended.status.code(), &ended.stdout[..]),
+                (Some(3), &b"done\nexit status 3\n"[..])
+            );
         }
-        assert_eq!(std::fs::read_to_string(log).unwrap(), "done\n");
+        assert_eq!(std::fs::read_to_string(log).unwrap(), "done\nexit status 3\n");
+    }
+
+    #[test]
+    fn the_first_line_can_name_another_interpreter() {
+        let ended = begin("#!/usr/bin/env sed -n 2p\nsecond line", Path::new("")).wait_with_output();
+        assert_eq!(ended.unwrap().stdout, b"second line");
     }
 
     #[test]

@@ -17,8 +17,6 @@ use crate::api::error::ApiError;
 use crate::clock::wall_ms;
 use crate::store::{Key, Transaction};
 
-/// The directory in a guest that keeps the output of its scripts.
-const LOGS: &str = "/var/log/plasmavmc";
 /// How long an agent may take to answer, from when its VM runs.
 const AGENT_WITHIN: Duration = Duration::from_secs(600);
 /// One that should answer already gets this time.
@@ -33,6 +31,11 @@ const TRY_AGAIN: Duration = Duration::from_secs(5);
 fn refused(reason: &'static str, message: String) -> Status {
     let code = Code::FailedPrecondition;
     ApiError::Guest { code, reason, message }.into()
+}
+
+/// The file in the guest that keeps the output of a script.
+fn log_of(script: &Script) -> String {
+    format!("/var/log/plasmavmc/{}.log", script.name)
 }
 
 impl Run {
@@ -53,7 +56,17 @@ impl Run {
                     return Ok(text.to_owned());
                 }
                 // It must not run twice at the same time.
-                Err(error) if error_of(&error.0).reason == "PROGRAM_STILL_RUNS" => return Err(error),
+                Err((status, _)) if error_of(&status).reason == "PROGRAM_STILL_RUNS" => {
+                    let message = format!(
+                        "script {} has not ended within {} s, and may still run in the guest. Its output is in {} \
+                         there; `timeout_s` gives it more time",
+                        script.name,
+                        script.timeout_s,
+                        log_of(script)
+                    );
+                    let (code, reason) = (status.code(), "PROGRAM_STILL_RUNS");
+                    return Err(silent(ApiError::Guest { code, reason, message }.into()));
+                }
                 Err(error) => failed = error,
             }
         }
@@ -75,7 +88,7 @@ impl Run {
         {
             return Ok(if attempt == 1 { "not needed: check succeeds" } else { "" });
         }
-        let log = format!("{LOGS}/{}.log", script.name);
+        let log = log_of(script);
         let ran = self.run(script, &script.run, Some(log.clone())).await.map_err(silent)?;
         if !ran.has_succeeded {
             let what = format!("has failed; its output is in {log} there");

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use chainfire::kv::KvError;
+use plasmavmc_core::boot;
+use plasmavmc_core::environment::failed_start;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::visible::{self, is_off};
 use plasmavmc_proto::api::apply_environment_response::State;
@@ -21,6 +23,7 @@ use crate::api::requests::Asked;
 use crate::api::vms::act::{Order, act};
 use crate::api::vms::{create, update};
 use crate::api::{images, networks};
+use crate::clock::wall_ms;
 
 /// For how long a call is made again that finds no quorum, or whose outcome is not known.
 const TRIED_FOR: Duration = Duration::from_secs(60);
@@ -31,6 +34,8 @@ const CALL_WITHIN: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// The controller ends operations on VMs much sooner.
 const OPERATION_WITHIN: Duration = Duration::from_secs(1800);
+/// How long a restart waits for the VMs that its VM needs.
+const NEEDED_WITHIN: Duration = Duration::from_secs(600);
 const PULL_WITHIN: Duration = Duration::from_secs(24 * 3600);
 
 /// Whether the same call may succeed in a moment. Its request id sees to it that it counts once.
@@ -156,10 +161,12 @@ impl Run {
             }
             Power::Restarts => {
                 self.write_vm(at, changed, changed.generation).await?;
+                self.could_start(at, changed.id).await?;
                 self.power_off(at, changed.id, 0, |force| OperationKind::Restart { force })
                     .await
             }
             Power::OffMeanwhile => {
+                self.could_start(at, changed.id).await?;
                 self.power_off(at, changed.id, changed.generation, |force| OperationKind::Stop {
                     force,
                 })
@@ -173,6 +180,22 @@ impl Run {
                 written.and(started)
             }
         }
+    }
+
+    /// Waits until a VM that runs has what it needs for its next start, so that it is not stopped only to wait.
+    async fn could_start(&self, at: usize, vm: VmId) -> Result<(), Status> {
+        let until = Instant::now() + NEEDED_WITHIN;
+        while let Some(waits) = self.backend.cache.read(|view| boot::waits_for(view, vm, wall_ms())) {
+            if Instant::now() >= until {
+                let message = format!("it was not restarted, because its next start {waits}");
+                let (code, reason) = (Code::FailedPrecondition, "DEPENDENCY_NOT_READY");
+                return Err(ApiError::Guest { code, reason, message }.into());
+            }
+            self.progress
+                .tell(at, State::Running, format!("runs on; its restart {waits}"));
+            sleep(TRY_AGAIN).await;
+        }
+        Ok(())
     }
 
     async fn write_vm(&self, at: usize, changed: &ChangedVm, generation: u64) -> Result<(), Status> {
@@ -251,7 +274,14 @@ impl Run {
             match known.value.state {
                 OperationState::Done => return Ok(known.value.step),
                 OperationState::Failed(_) | OperationState::Cancelled => {
-                    return Err(ApiError::OperationEnded(Box::new(known.value)).into());
+                    let mut ended = known.value;
+                    let why = self.backend.cache.read(|view| failed_start(view, ended.vm));
+                    if let (OperationState::Failed(error), Some(why)) = (&mut ended.state, why)
+                        && !error.message.contains(&why)
+                    {
+                        error.message = format!("{}: {why}", error.message);
+                    }
+                    return Err(ApiError::OperationEnded(Box::new(ended)).into());
                 }
                 _ if known.value.step.is_empty() => self.tell_reason(at, id),
                 _ => self.progress.tell(at, State::Running, known.value.step),

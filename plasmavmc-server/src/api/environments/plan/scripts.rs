@@ -3,7 +3,7 @@
 use plasmavmc_core::environment::{Due, due};
 use plasmavmc_proto::api::planned_change::Action;
 use plasmavmc_proto::api::{self, PlannedChange};
-use plasmavmc_types::ShortName;
+use plasmavmc_types::{ShortName, VmId};
 use sha2::{Digest, Sha256};
 
 use super::vms::Vm;
@@ -23,7 +23,13 @@ impl Planning<'_> {
         }
         let names = vm.scripts.iter().map(|script| &script.name);
         self.checks.require_unique(names, |at| field(at, "name"));
-        let mut before = self.makers.get(&("vm", vm.name.to_string())).copied();
+        let made = self.makers.get(&("vm", vm.name.to_string()));
+        let mut after: Vec<After> = made
+            .copied()
+            .map(After::done)
+            .into_iter()
+            .chain(self.set_up_first(vm))
+            .collect();
         for (at, script) in vm.scripts.iter().enumerate() {
             let name = ShortName::new(script.name.as_str());
             let Some(name) = self.checks.take(&field(at, "name"), name) else {
@@ -37,7 +43,7 @@ impl Planning<'_> {
             self.checks.require_range(timeout, script.timeout_s, 0..=LONGEST_S);
             let text = Sha256::new().chain_update(&script.run).chain_update([0]);
             let sha256 = format!("{:x}", text.chain_update(&script.check).finalize());
-            let Some(due) = due(self.known, vm.id, &name, &sha256) else {
+            let Some(due) = self.due(vm.id, &name, &sha256) else {
                 continue;
             };
             let or_usual = |number, usual| if number == 0 { usual } else { number };
@@ -59,10 +65,27 @@ impl Planning<'_> {
                 tries: or_usual(script.tries, USUAL_TRIES),
                 timeout_s: or_usual(script.timeout_s, USUAL_S),
             };
-            let after = before.map(After::done).into_iter().collect();
             let at = self.push(change, Work::Run(Box::new(work)), after, &sha256);
             self.makers.insert(("scripts", vm.name.to_string()), at);
-            before = Some(at);
+            after = vec![After::done(at)];
+        }
+    }
+
+    /// The last scripts of the VMs that have to be ready before this one.
+    pub(super) fn set_up_first<'a>(&'a self, vm: &'a Vm<'_>) -> impl Iterator<Item = After> {
+        let needed = vm.request.depends_on.iter();
+        let needed = needed.filter(|needed| needed.until() != api::DependencyReached::Running);
+        let scripts = needed.filter_map(|needed| self.makers.get(&("scripts", needed.vm.clone())));
+        scripts.copied().map(After::done)
+    }
+
+    /// Why a script has to run. One that is new to this environment may have succeeded in another, for example before
+    /// the files got a new name.
+    fn due(&self, vm: VmId, name: &ShortName, sha256: &str) -> Option<Due> {
+        let mut all = self.view.environments.values();
+        match due(self.known, vm, name, sha256) {
+            Some(Due::First) if all.any(|other| due(Some(&other.value), vm, name, sha256).is_none()) => None,
+            due => due,
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The VMs of a plan. New ones have their ids already, so that others can refer to them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU16;
 
 use plasmavmc_core::addresses::moved_cards;
 use plasmavmc_core::conditions::{COUNTS_LATER, NEXT_START};
@@ -127,6 +128,12 @@ impl Planning<'_> {
         for vm in &vms {
             self.reserve_declared(vm);
             self.free_ports(vm);
+            self.refuse_ports_of_pruned(vm, &vms);
+        }
+        let mut rebuilt = self.request.rebuild.iter();
+        if let Some(name) = rebuilt.find(|name| vms.iter().all(|vm| vm.name.as_str() != *name)) {
+            self.notes
+                .push(format!("--rebuild names {name}, but no VM of this name is declared"));
         }
         Ok(vms)
     }
@@ -191,6 +198,33 @@ impl Planning<'_> {
             }
             stays
         });
+    }
+
+    /// Refuses the ports of VMs that are no longer declared, with better advice than to choose another one.
+    fn refuse_ports_of_pruned(&mut self, vm: &Vm<'_>, declared: &[Vm<'_>]) {
+        for (at, exposed) in vm.request.exposed_ports.iter().enumerate() {
+            let port = u16::try_from(exposed.port).ok().and_then(NonZeroU16::new);
+            let Some((port, owner)) = port.and_then(|port| Some((port, self.draft.exposed_ports.get(&port)?.value)))
+            else {
+                continue;
+            };
+            if declared.iter().all(|vm| vm.id != owner) && self.has_created(owner) {
+                let name = self.draft.vm_name(owner);
+                let problem = format!(
+                    "is {port}, which VM {name} has until it is deleted, and that happens last. Take the port from it \
+                     first: plasmavmc vm update {name} --unexpose {port}"
+                );
+                self.checks
+                    .refuse(format!("{}.exposed_ports[{at}].port", vm.field), problem);
+                // It is reported once.
+                self.draft.exposed_ports.remove(&port);
+            }
+        }
+    }
+
+    fn has_created(&self, vm: VmId) -> bool {
+        let mut objects = self.known.into_iter().flat_map(|known| &known.objects);
+        objects.any(|object| matches!(object, EnvironmentObject::Vm { id, .. } if *id == vm))
     }
 
     /// The names of the VMs that have to give up a port before this one can have it.
@@ -265,10 +299,7 @@ impl Planning<'_> {
         }
         if starts {
             // The same for the scripts that set it up.
-            let needed = vm.request.depends_on.iter();
-            let needed = needed.filter(|needed| needed.until() != api::DependencyReached::Running);
-            let scripts = needed.filter_map(|needed| self.makers.get(&("scripts", needed.vm.clone())));
-            after.extend(scripts.map(|change| After::done(*change)));
+            after.extend(self.set_up_first(vm));
         }
         let givers = self.givers(&vm.request);
         let givers = givers.filter_map(|name| self.makers.get(&("vm", name.clone())));
@@ -366,7 +397,8 @@ impl Planning<'_> {
         if self.request.restart && (waits.is_some() || !at_next_start.is_empty()) {
             return turn(Power::Restarts, waits.unwrap_or_default(), at_next_start);
         }
-        if let Some(waits) = waits {
+        // If the same fields change again, the plan shows them.
+        if let Some(waits) = waits.filter(|_| at_next_start.is_empty()) {
             let fields = waits.strip_prefix(COUNTS_LATER).unwrap_or(&waits);
             self.notes.push(format!(
                 "VM {} has changes that wait for its next start: {fields}; add --restart",
@@ -385,6 +417,13 @@ impl Planning<'_> {
             return Ok(());
         }
         self.take_ports(vm.id, &update.spec, old)?;
+        if is_changed && !self.has_created(vm.id) {
+            self.notes.push(format!(
+                "VM {0} was not created by this environment. It loses what the files leave out: 'plasmavmc export vm \
+                 {0}' prints all that it has",
+                vm.name
+            ));
+        }
         let restarts = matches!(turn.power, Power::Restarts | Power::OffMeanwhile);
         if restarts {
             // One at a time, so that a mistake stops one VM and not all.
@@ -450,14 +489,23 @@ impl Planning<'_> {
 
     fn rebuild_vm(&mut self, vm: &Vm<'_>, update: Update, after: Vec<After>) -> Result<(), ApiError> {
         let (record, old) = (&update.before.value, update.before.value.spec());
-        refuse_protected(old)?;
+        let reason = update.refusal.as_ref().map(ToString::to_string).unwrap_or_default();
+        if let Err(protected) = refuse_protected(old) {
+            return Err(ApiError::Field {
+                field: "name".to_owned(),
+                problem: format!(
+                    "is {}, which would have to be deleted and created again: {reason}. {protected}",
+                    vm.name
+                ),
+            });
+        }
         let declared = as_before(vm.request.clone(), &update);
         // More is accepted of a VM that exists. Once it is deleted, it is too late for a refusal.
         let (spec, number) = self.planner.create(&self.draft, vm.id, &declared)?;
         let is_allowed = self.request.rebuild.iter().any(|name| name == vm.name.as_str());
         let needs = if is_allowed { "" } else { "rebuild" };
         let change = PlannedChange {
-            reason: update.refusal.map(|refusal| refusal.to_string()).unwrap_or_default(),
+            reason,
             needs: needs.to_owned(),
             vm_before: Some(self.shown_spec(old, &vm.request, Some(old))),
             vm_after: Some(self.shown_spec(&spec, &vm.request, Some(old))),

@@ -261,10 +261,57 @@ async fn an_exposed_port_moves_to_another_vm_but_never_to_two() {
         let refused = plan(backend, &declared(&vms)).await;
         check(refused, Code::InvalidArgument, "INVALID_ARGUMENT", why);
     }
+    let renamed = plan(backend, &declared(&[("a", &[81]), ("c", &[80])])).await;
+    check(
+        renamed,
+        Code::InvalidArgument,
+        "INVALID_ARGUMENT",
+        "vm update b --unexpose 80",
+    );
     let moved = declared(&[("new", &[81]), ("a", &[80]), ("b", &[])]);
     assert_eq!(
         done(backend, &moved).await,
         ["update vm b", "update vm a", "create vm new"]
     );
     assert_eq!(done(backend, &moved).await.len(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_vm_is_not_stopped_for_a_restart_that_would_have_to_wait() {
+    let (cluster, _controller) = Played::led(1).await;
+    let backend = &cluster.backend;
+    done(backend, &shop([small("db"), small("web")])).await;
+    // Played hosts have no guest agents, so their VMs never become ready.
+    let web = api::CreateVmRequest {
+        memory_mb: 128,
+        depends_on: needs("db"),
+        ..small("web")
+    };
+    let request = PlanEnvironmentRequest {
+        restart: true,
+        ..shop([small("db"), web])
+    };
+    let failure = applied(backend, &Arc::default(), &request).await.end.unwrap_err();
+    let why = "not restarted, because its next start waits for the agent of VM db";
+    assert!(failure.message().contains(why), "{failure}");
+    let is_restart = |kind| matches!(kind, OperationKind::Restart { .. });
+    let has_restarted = |view: &ClusterView| view.operations.values().any(|known| is_restart(known.value.kind));
+    assert!(!cluster.cache.read(has_restarted));
+}
+
+#[tokio::test(start_paused = true)]
+async fn files_with_a_new_name_repeat_no_script_and_say_whose_vm_they_change() {
+    let (cluster, _controller) = Played::led(1).await;
+    let backend = &cluster.backend;
+    let mut request = shop([small("db")]);
+    let declared = request.environment.as_mut().unwrap();
+    declared.vms[0].scripts = vec![script("format", "mkfs", "")];
+    assert_eq!(done(backend, &request).await, ["create vm db", "run script db/format"]);
+
+    let declared = request.environment.as_mut().unwrap();
+    declared.name = "renamed".to_owned();
+    declared.vms[0].vm.as_mut().unwrap().priority = Some(7);
+    let shown = plan(backend, &request).await.unwrap();
+    assert_eq!(words(&shown), ["update vm db"]);
+    assert!(shown.notes[0].starts_with("VM db was not created by this environment"));
 }
