@@ -22,6 +22,8 @@ const GRACE_MS: u64 = 6000;
 const PATIENCE: Duration = Duration::from_secs(150);
 /// How long a guest may need to go down that was asked to just before its server died.
 const GOES_DOWN: Duration = Duration::from_secs(15);
+/// Debian needs so many times as long as the micro guest may take.
+const DEBIAN_FACTOR: u32 = 5;
 const QUICK: u32 = 5;
 
 #[derive(Debug, Clone, clap::Args)]
@@ -129,6 +131,7 @@ async fn all(cluster: &Cluster, options: &Options) -> Result<Report> {
         cluster,
         client,
         id,
+        factor: 1,
         report: Report::default(),
     };
     life.answers_anew("", PATIENCE).await?;
@@ -152,7 +155,8 @@ async fn all(cluster: &Cluster, options: &Options) -> Result<Report> {
     life.client.delete(&life.id, true).await?;
     if options.debian > 0 && !options.quick {
         life.id = life.client.running(debian("debian")?).await?.id;
-        life.answers_anew("", PATIENCE).await?;
+        life.factor = DEBIAN_FACTOR;
+        life.answers_anew("", PATIENCE * life.factor).await?;
         (life.report.debian_restarts, _) = life.rounds(Order::Restart, options.debian).await?;
         (life.report.debian_reboots, _) = life.rounds(Order::Reboot, options.debian).await?;
         life.client.delete(&life.id, true).await?;
@@ -167,6 +171,8 @@ struct Life<'a> {
     cluster: &'a Cluster,
     client: Client,
     id: String,
+    /// By which the limits for a shutdown and a boot are multiplied.
+    factor: u32,
     report: Report,
 }
 
@@ -198,10 +204,10 @@ impl Life<'_> {
     async fn boots_anew(&mut self, order: Order) -> Result<f64> {
         let before = self.boot_id().await?;
         let begun = Instant::now();
-        let asked = self.ask(order, WITHIN_S).await?;
+        let asked = self.ask(order, WITHIN_S * self.factor).await?;
         is_done(&self.end_of(&asked).await?)?;
         self.runs().await?;
-        self.answers_anew(&before, PATIENCE).await?;
+        self.answers_anew(&before, PATIENCE * self.factor).await?;
         Ok(begun.elapsed().as_secs_f64())
     }
 
@@ -289,7 +295,7 @@ impl Life<'_> {
     }
 
     async fn end_of(&mut self, asked: &Operation) -> Result<Operation> {
-        let ended = self.client.until_ended(&asked.id, PATIENCE).await;
+        let ended = self.client.until_ended(&asked.id, PATIENCE * self.factor).await;
         let is_late = |ended: &Operation| ended.updated_at_ms > ended.deadline_ms + GRACE_MS;
         self.report.late += u32::from(ended.as_ref().map_or(true, is_late));
         ended
@@ -347,7 +353,7 @@ impl Life<'_> {
     async fn begins_afresh(&self) -> Result<()> {
         is_done(&self.client.stop(&self.id, true).await?).context("pulling the plug")?;
         is_done(&self.client.start(&self.id).await?).context("starting it again")?;
-        self.answers_anew("", PATIENCE).await.map(drop)
+        self.answers_anew("", PATIENCE * self.factor).await.map(drop)
     }
 }
 
