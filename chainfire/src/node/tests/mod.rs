@@ -133,8 +133,13 @@ impl Cluster {
     }
 }
 
+/// An address that stays free until a member listens there. Any other process may take a port of 127.0.0.1 meanwhile,
+/// so each address has a loopback address of its own.
 fn free_address() -> String {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    static NEXT: std::sync::atomic::AtomicU8 = std::sync::atomic::AtomicU8::new(2);
+    let [_, _, high, low] = std::process::id().to_be_bytes();
+    let last = NEXT.fetch_add(1, std::sync::atomic::Ordering::Relaxed) % 253 + 2;
+    let listener = std::net::TcpListener::bind((std::net::Ipv4Addr::new(127, high, low, last), 0)).expect("a port");
     listener.local_addr().expect("an address").to_string()
 }
 
