@@ -110,15 +110,15 @@ pub(super) struct Asking<'a> {
     rather_apart: Vec<(VmId, HostId)>,
     rather_together: Vec<(VmId, HostId)>,
     pools: BTreeSet<&'a PoolName>,
-    data: Option<Data<'a>>,
+    data: Option<Data>,
 }
 
 /// Where the data of a claimed VM is: on the host that it is placed on.
 #[derive(Debug)]
-struct Data<'a> {
+struct Data {
     owner: HostId,
-    /// The pools that this host reports as shared. `None`: it is permanently gone and cannot be asked.
-    shared: Option<&'a [PoolName]>,
+    /// The pools that this host shares with others. `None`: it is permanently gone and cannot be asked.
+    shared: Option<Vec<PoolName>>,
 }
 
 impl<'a> Asking<'a> {
@@ -215,7 +215,7 @@ impl<'a> Asking<'a> {
             return;
         };
         let Some(heartbeat) = candidate.heartbeat else { return };
-        let stays = |opened: &Opened<'_>| !opened.can_be_opened_by(heartbeat, data.shared);
+        let stays = |opened: &Opened<'_>| !opened.can_be_opened_by(heartbeat, data.shared.as_deref());
         let stay: Vec<Opened<'_>> = opened(self.record.spec()).filter(stays).collect();
         if !stay.is_empty() {
             tell(Reason::DataOn(self.view.host_name(data.owner), stay));
@@ -251,13 +251,20 @@ impl<'a> Asking<'a> {
     }
 }
 
-fn data<'a>(view: &'a ClusterView, record: &VmRecord) -> Option<Data<'a>> {
+fn data(view: &ClusterView, record: &VmRecord) -> Option<Data> {
     let vm = view.vms.get(&record.id())?;
     let owner = vm.placement.as_ref()?.value.host;
     // Before the first claim, the VM has no data on any host.
     vm.status.as_ref()?;
     let heartbeat = view.hosts.get(&owner).and_then(|host| host.heartbeat.as_ref());
-    let shared = heartbeat.map_or([].as_slice(), |heartbeat| &heartbeat.value.facts.shared_pools);
+    let mut shared = Vec::new();
+    if let Some(facts) = heartbeat.map(|heartbeat| &heartbeat.value.facts) {
+        shared.clone_from(&facts.shared_pools);
+        // The VM was leased because its pools were shared. They still are, also if its host has lost them since.
+        if vm.is_leased() {
+            shared.extend_from_slice(&facts.absent_pools);
+        }
+    }
     Some(Data {
         owner,
         shared: (!has_lost_host(view, vm)).then_some(shared),

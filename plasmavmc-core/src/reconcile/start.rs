@@ -12,6 +12,7 @@ use super::case::{Placed, fit};
 use super::here::Observed;
 use super::{HostAction, Why, disks, ends, room};
 use crate::conditions;
+use crate::ha::Leasing;
 use crate::stored::Key;
 
 /// How soon to check again for something that depends on others. Their changes wake this host, but sometimes only time
@@ -170,7 +171,7 @@ fn claim(placed: &Placed<'_>, life: Life) -> Option<HostAction> {
     let attempt: AttemptId = placed.case.local.new_attempt;
     let mut fields = VmStatusFields {
         incarnation: placed.placement.value.incarnation,
-        leased: placed.case.vm.leasing.is_leased(),
+        leased: is_leased(placed),
         attempt,
         state: life.state,
         process: None,
@@ -198,6 +199,17 @@ fn claim(placed: &Placed<'_>, life: Life) -> Option<HostAction> {
         .guarded()
         .expect(Key::VmRecord(placed.case.id), placed.record.revision);
     Some(placed.write(Why::Claim(attempt), placed.put_status(change, status)))
+}
+
+/// A VM that is started again after a crash stays leased as it would if it had kept running. If its host has lost a
+/// shared pool, only this shows that another host has its disks.
+fn is_leased(placed: &Placed<'_>) -> bool {
+    let goes_on = |status: &VmStatus| status.leased && status.state == ObservedState::Starting;
+    match placed.case.vm.leasing {
+        Leasing::Leased => true,
+        Leasing::Not(_) => placed.status().is_some_and(|status| goes_on(&status.value)),
+        Leasing::Never(_) => false,
+    }
 }
 
 fn look_again(placed: &Placed<'_>) -> HostAction {

@@ -126,10 +126,6 @@ fn a_host_that_lost_the_pool_gives_its_vm_to_one_that_has_it() {
         let vm = leased_on(&cluster, victim, counting("counter")?).await?;
         cluster.take_pool(victim)?;
         let lost = Instant::now();
-        signal_all(&cluster.qemus(victim), Signal::KILL)?;
-        let moved = until_elsewhere(&cluster, leads, &vm, BOOT).await?;
-        measured("a VM whose host lost its pool runs elsewhere", lost);
-        ensure!(moved.incarnation > vm.incarnation, "{moved:?}");
         let client = cluster.client(victim)?;
         until("the host to offer it no more", BOOT, async || {
             let hosts = client.list_hosts().await.map_err(|status| status.to_string())?;
@@ -141,6 +137,12 @@ fn a_host_that_lost_the_pool_gives_its_vm_to_one_that_has_it() {
         })
         .await?;
         measured("a host that lost a pool offers it no more", lost);
+        // From here on, no heartbeat of this host says that the VM's disk is in a shared pool.
+        let killed = Instant::now();
+        signal_all(&cluster.qemus(victim), Signal::KILL)?;
+        let moved = until_elsewhere(&cluster, leads, &vm, ELSEWHERE_WITHIN).await?;
+        measured("a VM whose host lost its pool runs elsewhere", killed);
+        ensure!(moved.incarnation > vm.incarnation, "{moved:?}");
         ensure!(sampler.doubles().is_empty(), "{:?}", sampler.doubles());
         Ok(())
     });
