@@ -58,7 +58,12 @@ fn is_seen(scope: &Scope, view: &ClusterView, object: &EnvironmentObject) -> boo
 
 /// The environment with the objects that the caller sees. Limited users see only those with VMs of their own.
 fn shown(scope: &Scope, view: &ClusterView, known: &Environment) -> Option<api::Environment> {
-    let seen = known.objects.iter().filter(|object| is_seen(scope, view, object));
+    let is_gone =
+        |object: &EnvironmentObject| matches!(object, EnvironmentObject::Vm { id, .. } if !view.vms.contains_key(id));
+    let seen = known
+        .objects
+        .iter()
+        .filter(|object| is_seen(scope, view, object) && !is_gone(object));
     let objects = seen.map(|object| {
         let (kind, name) = match object {
             EnvironmentObject::Vm { id, name } => {

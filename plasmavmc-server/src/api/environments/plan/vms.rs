@@ -130,11 +130,6 @@ impl Planning<'_> {
             self.free_ports(vm);
             self.refuse_ports_of_pruned(vm, &vms);
         }
-        let mut rebuilt = self.request.rebuild.iter();
-        if let Some(name) = rebuilt.find(|name| vms.iter().all(|vm| vm.name.as_str() != *name)) {
-            self.notes
-                .push(format!("--rebuild names {name}, but no VM of this name is declared"));
-        }
         Ok(vms)
     }
 
