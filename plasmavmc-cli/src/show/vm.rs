@@ -62,10 +62,12 @@ pub fn vms_table(vms: &[Vm], wide: bool, colours: bool, now_ms: u64) -> String {
     let mut table = Table::new(&headings);
     for vm in vms {
         let spec = vm.spec.clone().unwrap_or_default();
+        let awaits_restart = vm.conditions.iter().any(|condition| condition.name == "next-start");
+        let pending = if awaits_restart { " (restart pending)" } else { "" };
         let mut row = vec![
             Cell::number(vm.vmid),
             vm.name.clone().into(),
-            Cell::toned(state_text(vm), tone(vm.state())),
+            Cell::toned(state_text(vm) + pending, tone(vm.state())),
             vm.host.clone().into(),
             short_addresses(vm).join(",").into(),
             Cell::number(spec.vcpus),
