@@ -2,6 +2,7 @@
 
 mod again;
 mod fields;
+mod leaves;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -6,7 +6,7 @@ use super::*;
 use crate::api::vms::update::{FIELDS, take_over};
 
 /// A VM on which every field can be tried out.
-fn base(name: &str) -> api::CreateVmRequest {
+pub(super) fn base(name: &str) -> api::CreateVmRequest {
     let disk = |name: &str| api::Disk {
         name: name.to_owned(),
         location: Some(api::DiskLocation {
@@ -44,12 +44,7 @@ fn declare(field: &str, vm: &mut api::CreateVmRequest) {
     match field {
         // Every VM has them.
         "name" | "vcpus" | "memory_mb" | "disks" | "nics" => {}
-        "cpu" => {
-            vm.cpu = Some(api::Cpu {
-                sockets: 2,
-                model: text("max"),
-            });
-        }
+        "cpu" => vm.cpu.get_or_insert_default().sockets = 2,
         "machine" => vm.machine = text("pc-q35-7.2"),
         "firmware" => vm.set_firmware(api::Firmware::Uefi),
         "direct_boot" => {
@@ -129,7 +124,7 @@ fn reordered(mut vm: api::CreateVmRequest) -> api::CreateVmRequest {
 }
 
 /// The fields in which a change shows a difference.
-fn differences(change: &api::PlannedChange) -> Vec<&'static str> {
+pub(super) fn differences(change: &api::PlannedChange) -> Vec<&'static str> {
     let (before, after) = (change.vm_before.as_ref().unwrap(), change.vm_after.as_ref().unwrap());
     let differs = |field: &&str| {
         let mut changed = before.clone();
