@@ -71,7 +71,7 @@ create() {
 vm_field() { call "$1" VmService/GetVm "{\"id\":\"$2\"}" 2>/dev/null | field "$3"; }
 is_in_state() { [[ $(vm_field "$1" "$2" state) == "$3" ]]; }
 is_host_in_state() { [[ $(call "$1" HostService/GetHost "{\"id\":\"$2\"}" 2>/dev/null | field state) == "$3" ]]; }
-qemu_of() { pgrep -f "qemu.*$1"; }
+qemu_of() { pgrep -f "qemu-system.*$1"; }
 host_of() { call "$1" ClusterService/Status | field answeredBy; }
 
 # others NODE: all servers but that one, in order.

@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 use plasmavmc_proto::api::prepare_host_shutdown_request::Vms;
 use plasmavmc_proto::api::{
     ActivateHostRequest, DrainHostRequest, GetHostRequest, Host, ListHostsRequest, ListVmsRequest, Pool,
-    PrepareHostShutdownRequest, host, vm,
+    PredictHostLossRequest, PrepareHostShutdownRequest, host, vm,
 };
 
 use crate::args::{HostCommand, LeavingVms, PoolCommand};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::progress::StepLine;
-use crate::show::{host_text, hosts_table, pools_table};
+use crate::show::{fates_table, host_text, hosts_table, pools_table};
 
 /// Extra time until killed VMs are gone and the cluster knows it.
 const GRACE: Duration = Duration::from_secs(30);
@@ -55,6 +55,18 @@ pub async fn run(context: &Context, command: HostCommand) -> Result<(), Failure>
             show(context, &client.ask(&doing, ActivateHostRequest { id: host }).await?)
         }
     }
+}
+
+pub async fn predict_loss(context: &Context, host: String) -> Result<(), Failure> {
+    let doing = format!("predict the loss of host {host}");
+    let fates = context
+        .client
+        .ask(&doing, PredictHostLossRequest { id: host })
+        .await?
+        .vms;
+    context
+        .screen
+        .list(&fates, || fates_table(&fates, context.screen.colours))
 }
 
 pub async fn run_pools(context: &Context, command: PoolCommand) -> Result<(), Failure> {

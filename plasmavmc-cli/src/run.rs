@@ -94,6 +94,7 @@ async fn carry_out(cli: Cli, screen: Screen) -> Result<(), Failure> {
         Command::Whoami => login::whoami(&context).await,
         Command::Op(command) => ops::run(&context, command).await,
         Command::Events(args) => events::run(&context, args).await,
+        Command::Whatif { lose } => host::predict_loss(&context, lose).await,
         Command::Kv(command) => kv::run(&context, command).await,
         Command::Doctor(args) => doctor::run(&context, args).await,
         Command::SupportBundle(args) => bundle::run(&context, args).await,

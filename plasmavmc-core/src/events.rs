@@ -67,6 +67,7 @@ pub fn of(view: &ClusterView, changed: Changed<'_>) -> Option<Event> {
         Changed::Audit(_, _, after) => Some(of_call(view, after?)),
         Changed::Config(..)
         | Changed::Heartbeat(..)
+        | Changed::PoolStamps(..)
         | Changed::Name(..)
         | Changed::Number(..)
         | Changed::Address(..)

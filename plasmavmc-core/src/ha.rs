@@ -8,7 +8,8 @@
 
 use plasmavmc_types::{HaPolicy, Heartbeat, HostId, Nic, PoolName, VmRecord, VmSpec};
 
-use crate::opened::{Opened, opened};
+use crate::copies::Known;
+use crate::opened::{Opened, opened_in_place};
 use crate::view::{ClusterView, HostView};
 
 /// With fewer voters, the store cannot lose one of them and continue.
@@ -44,9 +45,14 @@ pub fn leasing(view: &ClusterView, host: HostId, record: &VmRecord, voters: usiz
     if let Some(why) = too_few(voters).or_else(|| no_other_host(view, spec, host)) {
         return Leasing::Never(why);
     }
-    let stays = local_file(view, spec, host)
+    let copies = Known::of(view, record.id());
+    if copies.is_some_and(|copies| !copies.has_standby(host)) {
+        return Leasing::Never("no other host has all data of its disks".to_owned());
+    }
+    let opened: Vec<Opened<'_>> = opened_in_place(spec, copies.is_some()).collect();
+    let stays = local_file(view, spec, &opened, host)
         .or_else(|| local_network(view, spec, host))
-        .or_else(|| split(view, spec, host));
+        .or_else(|| split(view, spec, &opened, host));
     match stays {
         None => Leasing::Leased,
         // For example, the VM got a disk in a local pool while it ran.
@@ -94,9 +100,10 @@ pub fn refusal(view: &ClusterView, spec: &VmSpec, voters: usize) -> Option<Strin
             >= 2
     };
     // Which hosts have a file is known only after a VM has named it.
-    let stays = opened(spec).find(|opened| !opened.is_looked_for() && !can_open(opened))?;
+    let stays =
+        opened_in_place(spec, spec.is_replicated()).find(|opened| !opened.is_looked_for() && !can_open(opened))?;
     Some(format!(
-        "{stays} can be opened on one host only: put it on a pool that two hosts share, or leave ha to auto"
+        "{stays} can be opened on one host only: give the VM two copies of its disks (--copies 2), put it on a pool that two hosts share, or leave ha to auto"
     ))
 }
 
@@ -114,7 +121,7 @@ fn no_other_host(view: &ClusterView, spec: &VmSpec, host: HostId) -> Option<Stri
 }
 
 /// Why no other host can open everything that the VM needs, if that is so.
-fn local_file(view: &ClusterView, spec: &VmSpec, host: HostId) -> Option<String> {
+fn local_file(view: &ClusterView, spec: &VmSpec, opened: &[Opened<'_>], host: HostId) -> Option<String> {
     let here = view.hosts.get(&host).and_then(heartbeat_of);
     let shared = here.map_or([].as_slice(), |here| &here.facts.shared_pools);
     let others = || {
@@ -122,11 +129,11 @@ fn local_file(view: &ClusterView, spec: &VmSpec, host: HostId) -> Option<String>
         others.filter_map(|(_, known)| heartbeat_of(known))
     };
     let can = |other: &Heartbeat, opened: &Opened<'_>| opened.can_be_opened_by(other, Some(shared));
-    if let Some(stays) = opened(spec).find(|opened| !others().any(|other| can(other, opened))) {
+    if let Some(stays) = opened.iter().find(|opened| !others().any(|other| can(other, opened))) {
         return Some(format!("no other host can open {stays}"));
     }
-    let can_all = |other: &Heartbeat| opened(spec).all(|opened| can(other, &opened));
-    let is_spread = opened(spec).next().is_some() && !others().any(can_all);
+    let can_all = |other: &Heartbeat| opened.iter().all(|opened| can(other, opened));
+    let is_spread = !opened.is_empty() && !others().any(can_all);
     is_spread.then(|| "no other host can open all of its disks, images and files".to_owned())
 }
 
@@ -141,14 +148,14 @@ fn local_network(view: &ClusterView, spec: &VmSpec, host: HostId) -> Option<Stri
 }
 
 /// Why no other host can run the VM although each of its needs is met somewhere, if that is so.
-fn split(view: &ClusterView, spec: &VmSpec, host: HostId) -> Option<String> {
+fn split(view: &ClusterView, spec: &VmSpec, opened: &[Opened<'_>], host: HostId) -> Option<String> {
     let here = view.hosts.get(&host).and_then(heartbeat_of);
     let shared = here.map_or([].as_slice(), |here| &here.facts.shared_pools);
     let can_open = |known: &HostView, opened: &Opened<'_>| {
         heartbeat_of(known).is_some_and(|heartbeat| opened.can_be_opened_by(heartbeat, Some(shared)))
     };
     let can_run = |known: &HostView| {
-        opened(spec).all(|opened| can_open(known, &opened)) && spec.nics.iter().all(|nic| has_network(view, known, nic))
+        opened.iter().all(|opened| can_open(known, opened)) && spec.nics.iter().all(|nic| has_network(view, known, nic))
     };
     let mut others = hosts_for(view, spec).filter(|(id, _)| *id != host);
     (!others.any(|(_, known)| can_run(known))).then(|| "no other host has both its disks and its networks".to_owned())

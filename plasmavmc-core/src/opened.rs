@@ -41,7 +41,7 @@ enum Lies<'a> {
 }
 
 /// Everything that QEMU opens for a VM.
-pub fn opened(spec: &VmSpec) -> impl Iterator<Item = Opened<'_>> {
+fn opened(spec: &VmSpec) -> impl Iterator<Item = Opened<'_>> {
     let disks = spec.disks.iter().flat_map(|disk| {
         let name = disk.name.as_str();
         let bases = disk
@@ -68,6 +68,22 @@ pub fn opened(spec: &VmSpec) -> impl Iterator<Item = Opened<'_>> {
         what,
         lies: Lies::At(path),
     }))
+}
+
+/// What another host has to open in the same place as the VM's host. If the disks are replicated, it has its own copies
+/// of them, and of the cluster's images.
+pub fn opened_in_place(spec: &VmSpec, is_replicated: bool) -> impl Iterator<Item = Opened<'_>> {
+    let disk = |name: &str| spec.written_disks().find(|disk| disk.name.as_str() == name);
+    let is_copied = move |opened: &Opened<'_>| match opened.what {
+        What::Disk(name) => disk(name).is_some(),
+        What::Base(name) => disk(name).is_some_and(|disk| disk.image.is_some()),
+        What::Cdrom(name) => {
+            let mut drives = spec.cdroms.iter();
+            drives.any(|drive| drive.name.as_str() == name && drive.iso.is_some())
+        }
+        What::Kernel | What::Initrd => false,
+    };
+    opened(spec).filter(move |opened| !(is_replicated && is_copied(opened)))
 }
 
 impl Opened<'_> {

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use plasmavmc_types::{HaPolicy, HostId, PowerWanted, VmId};
 
 use crate::boot;
+use crate::copies::{Known, leader};
 use crate::ha::{Leasing, leasing};
 use crate::placement::{Loads, Roll};
 use crate::terms;
@@ -37,7 +38,7 @@ pub struct Loss {
 /// The VMs that execute, or may execute, and would not be started elsewhere. VMs that are meant to stay (ha = off) are
 /// left out.
 pub fn unprotected(view: &ClusterView, voters: usize) -> Vec<Unprotected> {
-    let candidates = view.vms.iter().filter(|(_, vm)| !vm.is_leased());
+    let candidates = view.vms.iter().filter(|(id, _)| !would_move(view, **id));
     let told = candidates.filter_map(|(id, vm)| {
         let record = &vm.record.as_ref()?.value;
         let is_meant = record.spec().ha == HaPolicy::Off || record.power() == PowerWanted::Off;
@@ -56,13 +57,22 @@ pub fn why_not(view: &ClusterView, vm: VmId, voters: usize) -> Option<String> {
         .hosts
         .values()
         .filter(|host| host.record.is_some() && !host.is_witness());
-    if hosts.count() < 2 || known.current_status().is_none() || runs_nowhere(known) || known.is_leased() {
+    if hosts.count() < 2 || known.current_status().is_none() || runs_nowhere(known) || would_move(view, vm) {
         return None;
     }
     Some(match leasing(view, placement.value.host, &record.value, voters) {
         Leasing::Not(why) | Leasing::Never(why) => why,
+        Leasing::Leased if lacks_replica(view, vm) => "the replica of its disks is not in sync yet".to_owned(),
         Leasing::Leased => "it can be since a moment ago: its host is about to see to it".to_owned(),
     })
+}
+
+fn would_move(view: &ClusterView, vm: VmId) -> bool {
+    view.vms.get(&vm).is_some_and(|known| known.is_leased()) && !lacks_replica(view, vm)
+}
+
+fn lacks_replica(view: &ClusterView, vm: VmId) -> bool {
+    Known::of(view, vm).is_some_and(|known| leader::heirs(&known, 0).is_empty())
 }
 
 /// The time that is left of a host's lease, according to the heartbeats received.
@@ -77,7 +87,11 @@ pub fn lease_left_ms(view: &ClusterView, heard: &Heard, host: HostId) -> u64 {
 /// The leased VMs that execute, or may execute, by host.
 pub fn leased(view: &ClusterView) -> BTreeMap<HostId, Vec<VmId>> {
     let mut by_host = BTreeMap::<HostId, Vec<VmId>>::new();
-    for (id, vm) in view.vms.iter().filter(|(_, vm)| vm.is_leased() && !runs_nowhere(vm)) {
+    for (id, vm) in view
+        .vms
+        .iter()
+        .filter(|(id, vm)| would_move(view, **id) && !runs_nowhere(vm))
+    {
         if let Some(placement) = &vm.placement {
             by_host.entry(placement.value.host).or_default().push(*id);
         }
@@ -94,15 +108,51 @@ pub fn losses(view: &ClusterView, heard: &Heard) -> Vec<Loss> {
     };
     let mut leased: Vec<_> = leased(view).into_iter().collect();
     leased.sort_by_key(|(host, vms)| (std::cmp::Reverse(vms.iter().map(memory).sum::<u64>()), *host));
-    let played = leased.into_iter().take(MOST_LOSSES).map(|(host, vms)| Loss {
-        host,
-        homeless: homeless(view, &roll, loads.clone(), host, vms),
+    let played = leased.into_iter().take(MOST_LOSSES).map(|(host, vms)| {
+        let moves = moves(view, &roll, loads.clone(), host, vms).into_iter();
+        let homeless = moves.filter(|(_, to)| to.is_none()).map(|(vm, _)| vm).collect();
+        Loss { host, homeless }
     });
     played.filter(|loss| !loss.homeless.is_empty()).collect()
 }
 
-/// The VMs of a lost host that fit nowhere, if the VMs are placed in boot order as in a failover.
-fn homeless(view: &ClusterView, roll: &Roll<'_>, mut loads: Loads, lost: HostId, mut vms: Vec<VmId>) -> Vec<VmId> {
+/// What would become of one VM if a host died now.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Fate {
+    StartsOn(HostId),
+    /// It waits for its host, and why.
+    Waits(String),
+    /// It runs on, with no replica of its disks.
+    LosesReplica,
+}
+
+/// The VMs that the loss of a host would affect.
+pub fn after_loss(view: &ClusterView, heard: &Heard, lost: HostId, voters: usize) -> Vec<(VmId, Fate)> {
+    let leased = leased(view).remove(&lost).unwrap_or_default();
+    let moves = moves(view, &Roll::of(view, heard), Loads::of(view), lost, leased).into_iter();
+    let no_room = || Fate::Waits("no other host that may run it has room".to_owned());
+    let moved = moves.map(|(vm, to)| (vm, to.map_or_else(no_room, Fate::StartsOn)));
+    let others = view.vms.iter().filter_map(|(id, vm)| {
+        if vm.placement.as_ref()?.value.host != lost {
+            return Known::of(view, *id)?
+                .is_there(lost)
+                .then_some((*id, Fate::LosesReplica));
+        }
+        let waits = vm.current_status().is_some() && !runs_nowhere(vm) && !would_move(view, *id);
+        let why = || why_not(view, *id, voters).unwrap_or_else(|| "there is no other host".to_owned());
+        waits.then(|| (*id, Fate::Waits(why())))
+    });
+    moved.chain(others).collect()
+}
+
+/// Where the VMs of a lost host would start, if they are placed in boot order as in a failover.
+fn moves(
+    view: &ClusterView,
+    roll: &Roll<'_>,
+    mut loads: Loads,
+    lost: HostId,
+    mut vms: Vec<VmId>,
+) -> Vec<(VmId, Option<HostId>)> {
     let record = |vm: &VmId| {
         view.vms
             .get(vm)
@@ -111,15 +161,15 @@ fn homeless(view: &ClusterView, roll: &Roll<'_>, mut loads: Loads, lost: HostId,
     };
     vms.sort_by_key(|vm| record(vm).map(boot::order));
     loads.lose(lost);
-    vms.retain(|vm| {
+    let place = |vm: &VmId| {
         let asked = roll.ask(&loads, *vm);
         let found = asked.and_then(|asked| asked.choose_where(|host| host != lost).map(|chosen| chosen.host));
         if let (Some(host), Some(record)) = (found, record(vm)) {
             loads.place(record, host);
         }
-        found.is_none()
-    });
-    vms
+        (*vm, found)
+    };
+    vms.iter().map(place).collect()
 }
 
 #[cfg(test)]

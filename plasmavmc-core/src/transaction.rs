@@ -119,7 +119,12 @@ impl Transaction {
 
     /// Deletes everything that is left of a deleted VM, if it is as it was seen.
     pub fn forget_vm(self, id: VmId, vm: &VmView) -> Self {
-        self.expect_seen(Key::VmRecord(id), vm.record.as_ref())
+        let write = match &vm.copies {
+            Some(copies) => self.expect(Key::Copies(id), copies.revision).delete(Key::Copies(id)),
+            None => self,
+        };
+        write
+            .expect_seen(Key::VmRecord(id), vm.record.as_ref())
             .expect_seen(Key::Placement(id), vm.placement.as_ref())
             .expect_seen(Key::Status(id), vm.status.as_ref())
             .delete(Key::VmRecord(id))

@@ -9,8 +9,8 @@ use std::num::NonZeroU16;
 use plasmavmc_types::{
     BridgeName, CardName, Copies, Decision, Departure, Environment, Heartbeat, HostFacts, HostId, HostName, HostRecord,
     Image, ImageDigest, ImageName, Job, Network, NetworkAddress, NetworkKind, NicNetwork, Operation, OperationId,
-    Placement, RequestId, Session, ShortName, Timings, TokenId, UserName, VmId, VmName, VmNumber, VmRecord, VmRef,
-    VmStatus,
+    Placement, PoolStamps, RequestId, Session, ShortName, Timings, TokenId, UserName, VmId, VmName, VmNumber, VmRecord,
+    VmRef, VmStatus,
 };
 
 use crate::audit::AuditRecord;
@@ -95,6 +95,7 @@ pub struct ClusterView {
     pub config: BTreeMap<TheCluster, Stored<ClusterConfig>>,
     pub vms: BTreeMap<VmId, VmView>,
     pub hosts: BTreeMap<HostId, HostView>,
+    pub pool_stamps: BTreeMap<HostId, Stored<PoolStamps>>,
     pub networks: BTreeMap<ShortName, Stored<Network>>,
     pub addresses: BTreeMap<NetworkAddress, Stored<VmId>>,
     pub exposed_ports: BTreeMap<NonZeroU16, Stored<VmId>>,
@@ -138,6 +139,18 @@ impl ClusterView {
     pub fn set(&mut self, change: impl FnOnce(&mut ClusterConfig)) {
         let config = self.config.entry(TheCluster);
         change(&mut config.or_insert_with(|| Stored::new(ClusterConfig::default(), 1)).value);
+    }
+
+    /// What is stored about one VM and all hosts, for a decision that must not hold up the whole view.
+    #[must_use]
+    pub fn about(&self, vm: VmId) -> Self {
+        Self {
+            revision: self.revision,
+            config: self.config.clone(),
+            vms: self.vms.get(&vm).map(|known| (vm, known.clone())).into_iter().collect(),
+            hosts: self.hosts.clone(),
+            ..Self::default()
+        }
     }
 
     /// The records of all VMs, with those that are being deleted.
@@ -265,6 +278,11 @@ impl Heard {
             return true;
         };
         ago_ms > Self::HEARTBEATS * timings.heartbeat_ms || self.leading_for_ms.is_some_and(|led_ms| ago_ms > led_ms)
+    }
+
+    /// For how long a host has been silent at least.
+    pub fn silent_ms(&self, host: HostId) -> u64 {
+        self.ago_ms.get(&host).copied().unwrap_or(self.contact.listening_for_ms)
     }
 
     /// Whether the reader became the leader so recently that healthy hosts may not have sent a heartbeat since.

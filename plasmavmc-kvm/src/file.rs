@@ -24,3 +24,5 @@ pub const SEED: &str = "seed.iso";
 pub const LOCK: &str = "lock";
 pub const MACHINE: &str = "machine.json";
 pub const FROZEN: &str = "frozen";
+/// Exists while the guest is paused because a replica joins or leaves.
+pub const HALTED: &str = "halted";

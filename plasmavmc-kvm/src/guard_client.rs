@@ -238,7 +238,16 @@ impl Lifeline {
 
     /// Sends SIGKILL. It is no error if the process is already gone.
     pub fn kill(&self) -> std::io::Result<()> {
-        match pidfd_send_signal(&self.0, Signal::KILL) {
+        self.send(Signal::KILL)
+    }
+
+    /// The same with SIGTERM.
+    pub fn terminate(&self) -> std::io::Result<()> {
+        self.send(Signal::TERM)
+    }
+
+    fn send(&self, signal: Signal) -> std::io::Result<()> {
+        match pidfd_send_signal(&self.0, signal) {
             Ok(()) | Err(Errno::SRCH) => Ok(()),
             Err(errno) => Err(errno.into()),
         }

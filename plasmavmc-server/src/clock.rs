@@ -27,3 +27,9 @@ pub fn boottime_us() -> u64 {
 pub fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
+
+/// A time of the wall clock, for people.
+pub fn time_text(wall_ms: u64) -> String {
+    let time = std::time::UNIX_EPOCH + std::time::Duration::from_millis(wall_ms);
+    humantime::format_rfc3339_seconds(time).to_string()
+}

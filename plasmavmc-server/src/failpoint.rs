@@ -92,7 +92,7 @@ pub fn of_control(kind: ControlKind) -> Option<Step> {
     match kind {
         ControlKind::Fence => Some(FENCE),
         ControlKind::Failover => Some(FAILOVER),
-        ControlKind::Place | ControlKind::Replace | ControlKind::Retry => Some(PLACE),
+        ControlKind::Place | ControlKind::Replace | ControlKind::Retry | ControlKind::Copies => Some(PLACE),
         ControlKind::Forget => Some(FORGET),
         ControlKind::FinishOperation => Some(FINISH),
         ControlKind::NoteWaiting => Some(WAIT),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{AttemptId, BootId, CopiesEpoch, HostId};
+use crate::{AttemptId, BootId, CopiesEpoch, HostId, PoolName};
 
 /// Where the disks of one VM are, and who has everything that its guest knows to be written. One record covers all disks
 /// of the VM, so that they never come from different times.
@@ -25,7 +25,7 @@ pub struct Copies {
 /// The copy of all disks of a VM on one host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Copy {
-    /// The epoch that created it. The names of its files contain it.
+    /// The epoch that created it. A note beside its files contains it.
     pub id: CopiesEpoch,
     pub state: CopyState,
     /// The boot of its host under which the state was reached: what was not flushed is lost when the host reboots.
@@ -41,6 +41,21 @@ pub struct Copy {
     pub left_at_ms: u64,
 }
 
+impl Copy {
+    /// A copy that has all data, under this boot of its host.
+    pub fn whole(id: CopiesEpoch, boot: BootId, export: CopiesEpoch) -> Self {
+        Self {
+            id,
+            state: CopyState::In,
+            boot: Some(boot),
+            export,
+            full: false,
+            drop: false,
+            left_at_ms: 0,
+        }
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CopyState {
@@ -50,9 +65,14 @@ pub enum CopyState {
     Out,
     /// Data is being copied to it, or it has none yet: a mixture that no guest may read.
     Copying,
-    /// It had everything when an operator decided to go on with an older copy. Its files are never overwritten.
+    /// It may have data that the VM lacks, because an operator has accepted an older copy or recovered the cluster. Its
+    /// files are never overwritten.
     Spared,
 }
+
+/// A counter for each pool of a host that has copies. The host raises it regularly, in the pool before in the store. So a
+/// pool whose counter is lower was restored from a backup, or replaced.
+pub type PoolStamps = BTreeMap<PoolName, u64>;
 
 /// A move of a running VM to a host that has a copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

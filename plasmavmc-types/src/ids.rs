@@ -152,7 +152,12 @@ impl CopiesEpoch {
     /// The next number in this generation of the cluster, as [`Incarnation::next_in`].
     #[must_use]
     pub fn next_in(self, generation: u32) -> Option<Self> {
-        self.max(Self(Incarnation::floor(generation).get())).next()
+        self.max(Self::floor(generation)).next()
+    }
+
+    /// The number just below the first one of a generation.
+    pub fn floor(generation: u32) -> Self {
+        Self(Incarnation::floor(generation).get())
     }
 }
 

@@ -31,7 +31,7 @@ mod vlan;
 mod vm;
 
 pub use address::Address;
-pub use copies::{Copies, CopiesMove, Copy, CopyState};
+pub use copies::{Copies, CopiesMove, Copy, CopyState, PoolStamps};
 pub use environment::{DoneScript, Environment, EnvironmentObject};
 pub use guest::GuestFacts;
 pub use host::{

@@ -272,8 +272,8 @@ fn here(script: &str) -> Block {
     }
 }
 
-#[test]
-fn three_hosts_at_home_become_a_cluster_as_the_runbook_prints_it() -> Result<()> {
+/// Types a runbook on three hosts that have the package and the micro guest. Returns them, and the name of the package.
+fn typed_on_three_hosts(runbook: &str) -> Result<(Home, String)> {
     let home = Home::build(3)?;
     let package = packed("deb")?;
     home.bring(&package, &name_of(&package)?)?;
@@ -290,15 +290,29 @@ fn three_hosts_at_home_become_a_cluster_as_the_runbook_prints_it() -> Result<()>
         );
         home.quietly(host, &prepare)?;
     }
-    for block in commands("runbooks/three-hosts-at-home.md")? {
-        if block.script.starts_with("# on gamma: it dies") {
-            home.power_cut("gamma")?;
-            continue;
+    for block in commands(runbook)? {
+        let first_line = block.script.lines().next().unwrap_or_default();
+        match first_line
+            .strip_prefix("# on ")
+            .and_then(|rest| rest.strip_suffix(": it dies"))
+        {
+            Some(host) => home.power_cut(host)?,
+            None => drop(home.type_in(&block).context(runbook.to_owned())?),
         }
-        home.type_in(&block).context("runbooks/three-hosts-at-home.md")?;
     }
+    Ok((home, name_of(&package)?))
+}
+
+#[test]
+fn three_hosts_at_home_become_a_cluster_as_the_runbook_prints_it() -> Result<()> {
+    let (home, package) = typed_on_three_hosts("runbooks/three-hosts-at-home.md")?;
     vms_leave_at_a_shutdown(&home)?;
-    no_step_of_the_package_touches_a_vm(&home, &name_of(&package)?)
+    no_step_of_the_package_touches_a_vm(&home, &package)
+}
+
+#[test]
+fn a_vm_with_two_copies_survives_its_host_as_the_runbook_prints_it() -> Result<()> {
+    typed_on_three_hosts("runbooks/a-vm-survives-its-host.md").map(drop)
 }
 
 /// Tests the second unit of the package. Only two hosts are left, so the cluster needs both for every decision.

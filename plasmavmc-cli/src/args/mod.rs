@@ -39,8 +39,8 @@ pub use tools::{BundleArgs, DoctorArgs, EventsArgs, KvCommand, OpCommand, OpList
 pub use user::{QuotaArgs, RoleArg, UserCommand};
 pub use vm::{
     CloneArgs, ConsoleArgs, DeleteArgs, ExplainArgs, GetArgs, ListArgs, Milestone, PowerArgs, ProxyArgs, QuickArgs,
-    RebootArgs, RestartArgs, ScreenArgs, SshArgs, StartArgs, StopArgs, UntilArgs, UpdateArgs, UsageArgs, VmCommand,
-    WaitArgs, WatchArgs,
+    RebootArgs, RecoverArgs, RestartArgs, ScreenArgs, SshArgs, StartArgs, StopArgs, UntilArgs, UpdateArgs, UsageArgs,
+    VmCommand, WaitArgs, WatchArgs,
 };
 pub use volume::VolumeCommand;
 
@@ -228,6 +228,13 @@ pub enum Command {
         after_help = "Examples:\n  plasmavmc events\n  plasmavmc events -f --vm web\n  plasmavmc events --by alice"
     )]
     Events(EventsArgs),
+    /// Show where the VMs would run if a host died now
+    #[command(after_help = "Example:\n  plasmavmc whatif --lose h1")]
+    Whatif {
+        /// The host, by id or name
+        #[arg(long, value_name = "HOST")]
+        lose: String,
+    },
     /// Read the store of the cluster, for troubleshooting only
     #[command(subcommand, after_help = "Example:\n  plasmavmc kv list /vms/ --keys-only")]
     Kv(KvCommand),

@@ -64,6 +64,14 @@ pub enum VmCommand {
     /// Continue a paused VM
     #[command(after_help = "Example:\n  plasmavmc vm resume web")]
     Resume(QuickArgs),
+    /// Continue a VM with an older replica of its disks, because the host that has all data does not come back
+    ///
+    /// Without --accept-loss, this only says how old the replica is. If the host comes back after all, its files are
+    /// kept aside.
+    #[command(
+        after_help = "Examples:\n  plasmavmc vm recover db --from-replica h2\n  plasmavmc vm recover db --from-replica h2 --accept-loss"
+    )]
+    Recover(RecoverArgs),
     /// Delete a VM permanently, with the disks that were created for it
     #[command(
         visible_alias = "rm",
@@ -263,6 +271,19 @@ pub struct QuickArgs {
     pub vm: String,
     #[command(flatten)]
     pub wait: WaitArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct RecoverArgs {
+    /// By id, vmid or name
+    #[arg(value_parser = parse_vm)]
+    pub vm: String,
+    /// The host that has the replica
+    #[arg(long, value_name = "HOST")]
+    pub from_replica: String,
+    /// The VM's host is switched off, and what the replica lacks may be lost
+    #[arg(long)]
+    pub accept_loss: bool,
 }
 
 #[derive(Debug, Args)]

@@ -20,10 +20,11 @@ use plasmavmc_proto::api::{
     ExplainVmResponse, GetHostRequest, GetOperationRequest, GetVmRequest, Host, InitRequest, JoinRequest,
     ListHostsRequest, ListHostsResponse, ListImagesRequest, ListImagesResponse, ListNetworksRequest,
     ListNetworksResponse, ListOffersRequest, ListOffersResponse, ListOperationsRequest, ListOperationsResponse,
-    ListVmsRequest, ListVmsResponse, Network, Operation, PauseVmRequest, PrepareHostShutdownRequest, PullImageRequest,
-    RebootVmRequest, RemoveHostRequest, ResetVmRequest, RestartVmRequest, ResumeVmRequest, SetTimingsRequest,
-    SetTimingsResponse, StartVmRequest, StopVmRequest, UpdateNetworkRequest, UpdateVmRequest, Vm, WatchEventsRequest,
-    WatchVmsRequest, WatchVmsResponse,
+    ListVmsRequest, ListVmsResponse, Network, Operation, PauseVmRequest, PredictHostLossRequest,
+    PredictHostLossResponse, PrepareHostShutdownRequest, PullImageRequest, RebootVmRequest, RecoverVmRequest,
+    RemoveHostRequest, ResetVmRequest, RestartVmRequest, ResumeVmRequest, SetTimingsRequest, SetTimingsResponse,
+    StartVmRequest, StopVmRequest, UpdateNetworkRequest, UpdateVmRequest, Vm, WatchEventsRequest, WatchVmsRequest,
+    WatchVmsResponse,
 };
 use plasmavmc_proto::api::{
     ApplyEnvironmentRequest, ApplyEnvironmentResponse, EnvironmentPlan, ForgetEnvironmentRequest,
@@ -115,11 +116,13 @@ asks! {
     ResetVmRequest => Operation, VmServiceClient::reset_vm, request_id;
     PauseVmRequest => Operation, VmServiceClient::pause_vm, request_id;
     ResumeVmRequest => Operation, VmServiceClient::resume_vm, request_id;
+    RecoverVmRequest => Vm, VmServiceClient::recover_vm;
     ExplainVmRequest => ExplainVmResponse, VmServiceClient::explain_vm;
     CheckGuestRequest => GuestHealth, GuestServiceClient::check_guest;
     DescribeGuestRequest => GuestInfo, GuestServiceClient::describe_guest;
     GetVmTelemetryRequest => Telemetry, VmServiceClient::get_vm_telemetry;
     ListHostsRequest => ListHostsResponse, HostServiceClient::list_hosts;
+    PredictHostLossRequest => PredictHostLossResponse, HostServiceClient::predict_host_loss;
     GetHostRequest => Host, HostServiceClient::get_host;
     // Idempotent: a drained host stays drained.
     DrainHostRequest => Host, HostServiceClient::drain_host;

@@ -35,7 +35,7 @@ described! {
     ClusterMember ClusterStatus CreateTokenResponse CreateUserResponse CreateVmRequest Event ExplainVmResponse
     Environment EnvironmentPlan GuestScript PullImageRequest
     GuestHealth GuestInfo Host Image ListVolumesResponse Network Offer Operation Pool RepairGuestResponse
-    SetSshKeysResponse SetTimingsResponse User Vm VmSpec WatchVmsResponse WhoAmIResponse
+    SetSshKeysResponse SetTimingsResponse User Vm VmFate VmSpec WatchVmsResponse WhoAmIResponse
 }
 
 impl Described for plasmavmc_proto::api::agent::Telemetry {

@@ -1,6 +1,6 @@
 //! The cluster and its members.
 
-use plasmavmc_proto::api::{ClusterMember, ClusterStatus, SetTimingsResponse};
+use plasmavmc_proto::api::{ClusterMember, ClusterStatus, SetTimingsResponse, VmFate};
 
 use super::age::milliseconds;
 use super::detail::Detail;
@@ -8,6 +8,7 @@ use super::table::{Cell, Table, Tone};
 
 pub fn status_text(status: &ClusterStatus, colours: bool) -> String {
     let mut detail = Detail::new();
+    detail.line("failover", failover_text(status));
     detail.line("cluster", &status.cluster_id);
     let quorum = if status.has_quorum {
         "yes"
@@ -52,6 +53,42 @@ pub fn status_text(status: &ClusterStatus, colours: bool) -> String {
         return detail.written();
     }
     format!("{}\n\n{}", detail.written(), members_table(&status.members, colours))
+}
+
+/// Whether all VMs that are meant to would survive the loss of any host.
+fn failover_text(status: &ClusterStatus) -> String {
+    const NAMED: usize = 3;
+    let voters = || status.members.iter().filter(|member| member.role != "learner");
+    let left = voters().filter(|member| member.is_reachable).count().saturating_sub(1);
+    let unprotected = status.unprotected.iter().map(|told| told.vm.as_str());
+    let homeless = status.losses.iter().flat_map(|loss| &loss.homeless);
+    let waiting: Vec<&str> = unprotected.chain(homeless.map(String::as_str)).collect();
+    let answer = match waiting.len() {
+        _ if !status.has_quorum || left * 2 <= voters().count() => "no, the others would have no majority".to_owned(),
+        0 => "yes".to_owned(),
+        1..=NAMED => format!("no, {} would wait", waiting.join(", ")),
+        all => format!(
+            "no, {} and {} more would wait",
+            waiting[..NAMED].join(", "),
+            all - NAMED
+        ),
+    };
+    format!("any one host may die: {answer}")
+}
+
+pub fn fates_table(fates: &[VmFate], colours: bool) -> String {
+    if fates.is_empty() {
+        return "no VM would notice".to_owned();
+    }
+    let mut table = Table::new(&["VM", "WOULD RUN ON", "WHAT HAPPENS"]);
+    for fate in fates {
+        let host = match fate.host.as_str() {
+            "" => Cell::toned("nowhere", Tone::Bad),
+            host => Cell::toned(host, Tone::Good),
+        };
+        table.row(vec![fate.vm.clone().into(), host, fate.text.clone().into()]);
+    }
+    table.written(colours)
 }
 
 /// The timings for silent hosts, and the hosts whose heartbeats report different ones.

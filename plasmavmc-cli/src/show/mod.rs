@@ -28,7 +28,7 @@ use crate::failure::Failure;
 use crate::fields::{Described, Node, node_of};
 
 pub use age::{age, clock_time, milliseconds};
-pub use cluster::{members_table, status_text, timings_table};
+pub use cluster::{fates_table, members_table, status_text, timings_table};
 pub use event::event_line;
 pub use guest::{channel_text, health_text, info_text};
 pub use host::{host_text, hosts_table, networks_table, pools_table};

@@ -296,6 +296,7 @@ fn a_cluster_of_two() -> ClusterStatus {
 #[test]
 fn the_status_of_a_cluster() {
     let expected = "
+failover        any one host may die: no, the others would have no majority
 cluster         c-1
 quorum          yes
 leader          h1 (term 3)
@@ -322,6 +323,19 @@ MEMBER  NAME  ROLE    REACHABLE  ADDRESS
         headless.contains("NO: nothing can be changed") && headless.contains("none (term 0)"),
         "{headless}"
     );
+}
+
+#[test]
+fn the_status_begins_with_whether_a_host_may_die() {
+    let mut status = a_cluster_of_two();
+    status.members = vec![status.members[0].clone(); 3];
+    let begins = |status: &ClusterStatus, expected: &str| {
+        let text = status_text(status, false);
+        assert!(text.lines().next().unwrap().ends_with(expected), "{text}");
+    };
+    begins(&status, "no, db, web, mail would wait");
+    (status.unprotected, status.losses) = (Vec::new(), Vec::new());
+    begins(&status, "any one host may die: yes");
 }
 
 #[test]

@@ -121,6 +121,7 @@ pub fn vm_text(vm: &Vm, now_ms: u64) -> String {
         .line("state", state_text(vm))
         .line("reason", &vm.reason)
         .line("host", &vm.host)
+        .lines("data", vm.replication.iter().map(|replication| &replication.summary))
         .lines("address", all_addresses(vm));
     detail.line("wanted", if vm.power_on { "on" } else { "off" });
     detail

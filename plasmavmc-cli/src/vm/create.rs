@@ -145,6 +145,16 @@ async fn made(
     shown(context, &vm)?;
     reached?;
     exposed::note(context, &vm).await;
+    if vm
+        .replication
+        .as_ref()
+        .is_some_and(|replication| replication.in_sync.len() < 2)
+    {
+        let name = &vm.name;
+        context.screen.note(&format!(
+            "its disks are copied to another host now: 'plasmavmc vm get {name}' shows when they are protected"
+        ));
+    }
     let is_reachable = |nic: &Nic| !matches!(nic.network, Some(nic::Network::User(_)));
     if let Some(spec) = &vm.spec
         && let Some(cloud_init) = &spec.cloud_init
@@ -329,6 +339,11 @@ pub(super) fn set_board(request: &mut CreateVmRequest, args: BoardArgs) {
 pub(super) fn set_policy(request: &mut CreateVmRequest, args: PolicyArgs) {
     set(&mut request.agent, args.agent.map(i32::from));
     set(&mut request.ha, args.ha.map(i32::from));
+    // The API shows one copy as its default.
+    set(
+        &mut request.copies,
+        args.copies.map(|copies| if copies > 1 { copies } else { 0 }),
+    );
     request.priority = args.priority.or(request.priority);
     request.restart = args.restart.or(request.restart);
     replace(&mut request.depends_on, args.depends_on);

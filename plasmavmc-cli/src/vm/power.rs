@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use plasmavmc_proto::api::{
-    DeleteVmRequest, Operation, PauseVmRequest, ResetVmRequest, ResumeVmRequest, Vm, VmSpec, vm,
+    DeleteVmRequest, Operation, PauseVmRequest, RecoverVmRequest, ResetVmRequest, ResumeVmRequest, Vm, VmSpec, vm,
 };
 
 use super::check::all_work;
@@ -12,12 +12,12 @@ use super::in_turn::{self, Switch};
 use super::kept::with_command;
 use super::look::current;
 use super::milestone::{forget_last_boot, reach};
-use crate::args::{DeleteArgs, QuickArgs, RebootArgs, RestartArgs, StartArgs, StopArgs, WaitArgs};
+use crate::args::{DeleteArgs, QuickArgs, RebootArgs, RecoverArgs, RestartArgs, StartArgs, StopArgs, WaitArgs};
 use crate::client::Ask;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::progress;
-use crate::show::{milliseconds, state_word};
+use crate::show::{milliseconds, state_word, vm_line};
 
 pub async fn start(context: &Context, args: StartArgs) -> Result<(), Failure> {
     let StartArgs { power, until } = args;
@@ -86,6 +86,17 @@ pub async fn resume(context: &Context, args: QuickArgs) -> Result<(), Failure> {
         wait: false,
     };
     carry_out(context, Deed::new("resume", "resumed", &args.vm), request, args.wait).await
+}
+
+pub async fn recover(context: &Context, args: RecoverArgs) -> Result<(), Failure> {
+    let doing = format!("recover vm {}", args.vm);
+    let request = RecoverVmRequest {
+        id: args.vm,
+        from_replica: args.from_replica,
+        accept_loss: args.accept_loss,
+    };
+    let vm = context.client.ask(&doing, request).await?;
+    context.screen.one(&vm, || vm_line(&vm))
 }
 
 pub async fn delete(context: &Context, args: DeleteArgs) -> Result<(), Failure> {

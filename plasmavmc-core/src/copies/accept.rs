@@ -2,7 +2,7 @@
 //!
 //! Must never: use a copy that is a mixture; let a newer copy be overwritten when it comes back.
 
-use plasmavmc_types::{Copy, CopyState, HostId};
+use plasmavmc_types::{CopiesEpoch, Copy, CopyState, HostId};
 use thiserror::Error;
 
 use super::Known;
@@ -23,34 +23,33 @@ pub enum NotAccepted {
 }
 
 /// Makes the older copy on a host the valid one. The operator has confirmed that the owner is switched off, and the host
-/// that its files are in place (`has_files`). Copies that have more are kept aside when they come back.
-pub fn accept(known: &Known<'_>, host: HostId, has_files: bool) -> Result<Transaction, NotAccepted> {
+/// has said which copy its `files` are. The record may no longer name them, if their pool was restored from a backup.
+/// Copies that have more are kept aside when they come back.
+pub fn accept(known: &Known<'_>, host: HostId, files: Option<CopiesEpoch>) -> Result<Transaction, NotAccepted> {
     let name = |host| known.view.host_name(host);
     let copies = &known.copies.value.copies;
     let is_in = |copy: &Copy| copy.state == CopyState::In;
     if let Some((better, _)) = copies.iter().find(|(at, copy)| is_in(copy) && known.is_open(**at)) {
         return Err(NotAccepted::NothingIsLost(name(*better)));
     }
-    match known.copy(host) {
-        Some(copy) if copy.state == CopyState::Copying => return Err(NotAccepted::NotComplete(name(host))),
-        Some(copy) if copy.state == CopyState::Out && has_files => {}
-        _ => return Err(NotAccepted::NoCopy(name(host))),
-    }
     let boot = known.boot(host).filter(|_| known.is_open(host));
     let boot = boot.ok_or_else(|| NotAccepted::NotInContact(name(host)))?;
+    let id = match (known.copy(host), files) {
+        (Some(copy), _) if copy.state == CopyState::Copying => return Err(NotAccepted::NotComplete(name(host))),
+        (Some(copy), Some(id)) if copy.state == CopyState::Out && copy.id == id => id,
+        (None, Some(id)) => id,
+        _ => return Err(NotAccepted::NoCopy(name(host))),
+    };
     let mut next = known.next().ok_or(NotAccepted::NoNumber)?;
     let mut newer = Vec::new();
     for (at, copy) in &mut next.copies {
-        if *at == host {
-            copy.state = CopyState::In;
-            copy.boot = Some(boot);
-            copy.drop = false;
-            copy.left_at_ms = 0;
-        } else if is_in(copy) {
+        // Against a backup, an older copy may be the newer one.
+        if is_in(copy) || copy.state == CopyState::Out && known.copy(host).is_none() {
             copy.state = CopyState::Spared;
             newer.push(*at);
         }
     }
+    next.copies.insert(host, Copy::whole(id, boot, next.epoch));
     next.live = false;
     next.clean = false;
     next.moving = None;

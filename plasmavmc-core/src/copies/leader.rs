@@ -5,7 +5,7 @@
 
 use plasmavmc_types::{AttemptId, CopiesMove, Copy, CopyState, HostId};
 
-use super::{COPIES, Known, left};
+use super::{Known, left};
 use crate::transaction::Transaction;
 
 /// What the leader sees.
@@ -26,7 +26,9 @@ pub fn step(facts: &Facts<'_>) -> Option<Transaction> {
         return forget(facts.known);
     }
     if let Some(heir) = heir(facts) {
-        return give_to(facts, heir);
+        return facts
+            .known
+            .give_to(heir, hand_over(facts.known, heir, Transaction::new())?);
     }
     keep(facts).or_else(|| add(facts)).or_else(|| give_up(facts))
 }
@@ -40,29 +42,30 @@ fn forget(known: &Known<'_>) -> Option<Transaction> {
 
 /// The host that goes on with the VM, if its owner cannot.
 fn heir(facts: &Facts<'_>) -> Option<HostId> {
-    let known = facts.known;
-    let (owner, copies) = (known.owner(), &known.copies.value);
-    let own_copy = known.copy(owner).filter(|copy| copy.state == CopyState::In);
-    let has_rebooted = known.copy(owner).and_then(|copy| copy.boot) != known.boot(owner);
-    // A session that is not open was fenced.
-    let is_stopped = !known.is_open(owner) || !copies.live || has_rebooted;
-    if !is_stopped || known.is_there(owner) {
-        return None;
-    }
-    let others = by_preference(facts, known.in_set_except(owner).map(|(host, _)| host));
-    if let Some(heir) = others.iter().copied().find(|host| known.is_there(*host)) {
-        return Some(heir);
-    }
-    // Nobody has everything for certain. The owner has the first choice, as long as it can have any.
-    let can_owner_start = known.is_open(owner) && own_copy.is_some();
-    let is_cold = !can_owner_start && known.is_cold(facts.nobody_there_ms);
-    others.into_iter().find(|host| is_cold && known.is_open(*host))
+    let heirs = heirs(facts.known, facts.nobody_there_ms).into_iter();
+    let heir = heirs.min_by_key(|host| rank(facts, *host));
+    heir.filter(|_| has_lost_owner(facts.known))
 }
 
-fn by_preference(facts: &Facts<'_>, hosts: impl Iterator<Item = HostId>) -> Vec<HostId> {
-    let mut hosts: Vec<HostId> = hosts.collect();
-    hosts.sort_by_key(|host| rank(facts, *host));
-    hosts
+/// Whether the owner neither executes the VM nor has everything for certain.
+pub fn has_lost_owner(known: &Known<'_>) -> bool {
+    let owner = known.owner();
+    let has_rebooted = known.copy(owner).and_then(|copy| copy.boot) != known.boot(owner);
+    // A session that is not open was fenced.
+    let is_stopped = !known.is_open(owner) || !known.copies.value.live || has_rebooted;
+    is_stopped && !known.is_there(owner)
+}
+
+/// The other hosts on which the VM may start.
+pub fn heirs(known: &Known<'_>, nobody_there_ms: u64) -> Vec<HostId> {
+    let owner = known.owner();
+    // If nobody has everything for certain, the owner has the first choice, as long as it can have any.
+    let can_owner_start = known.is_open(owner) && known.copy(owner).is_some_and(|copy| copy.state == CopyState::In);
+    let is_cold = !can_owner_start && known.is_cold(nobody_there_ms);
+    let others = known.in_set_except(owner).map(|(host, _)| host);
+    others
+        .filter(|host| known.is_there(*host) || is_cold && known.is_open(*host))
+        .collect()
 }
 
 fn rank(facts: &Facts<'_>, host: HostId) -> usize {
@@ -70,13 +73,23 @@ fn rank(facts: &Facts<'_>, host: HostId) -> usize {
     place.unwrap_or(usize::MAX)
 }
 
-fn give_to(facts: &Facts<'_>, heir: HostId) -> Option<Transaction> {
-    let known = facts.known;
+/// Adds to a transaction that places the VM on one of its [`heirs`] what the record has to say about that.
+pub fn hand_over(known: &Known<'_>, heir: HostId, write: Transaction) -> Option<Transaction> {
     let mut next = known.next()?;
     next.live = false;
     next.moving = None;
-    let write = known.expect_sessions(known.commit(next), [known.owner(), heir]);
-    known.give_to(heir, write)
+    Some(known.expect_sessions(known.commit_with(write, next), [known.owner(), heir]))
+}
+
+/// Forgets the copy of a host that was removed from the cluster. As long as no other host has everything, it is kept:
+/// it shows that data is missing.
+pub fn without_removed(known: &Known<'_>) -> Option<Transaction> {
+    let is_removed = |host: &&HostId| known.view.hosts.get(host).is_none_or(|host| host.record.is_none());
+    let mut hosts = known.copies.value.copies.keys();
+    let removed = hosts.find(is_removed).filter(|_| known.is_there(known.owner()))?;
+    let mut next = known.next()?;
+    next.copies.remove(removed);
+    Some(known.commit(next))
 }
 
 /// Keeps a surplus copy that is needed again.
@@ -84,7 +97,7 @@ fn keep(facts: &Facts<'_>) -> Option<Transaction> {
     let known = facts.known;
     let copies = &known.copies.value.copies;
     let (host, _) = copies.iter().find(|(_, copy)| copy.drop)?;
-    if known.there_except(*host).count() >= COPIES {
+    if known.there_except(*host).count() >= known.wanted() {
         return None;
     }
     let mut next = known.next()?;
@@ -92,17 +105,22 @@ fn keep(facts: &Facts<'_>) -> Option<Transaction> {
     Some(known.commit(next))
 }
 
+/// The hosts whose copies need not be replaced. The owner's is needed as long as the VM is there.
+fn staying(facts: &Facts<'_>) -> impl Iterator<Item = HostId> {
+    let copies = facts.known.copies.value.copies.iter();
+    let kept = copies.filter(|(_, copy)| copy.state != CopyState::Spared && !copy.drop);
+    kept.map(|(host, _)| *host)
+        .filter(|host| *host == facts.known.owner() || facts.hosts.contains(host))
+}
+
 /// Adds a copy where one is missing. It has no data, so it counts as being copied from the beginning.
 fn add(facts: &Facts<'_>) -> Option<Transaction> {
     let known = facts.known;
-    let counts = |(host, copy): &(&HostId, &Copy)| {
-        copy.state != CopyState::Spared && !copy.drop && rank(facts, **host) != usize::MAX
-    };
-    if known.copies.value.copies.iter().filter(counts).count() >= COPIES {
+    if staying(facts).count() >= known.wanted() {
         return None;
     }
     let mut free = facts.hosts.iter().copied();
-    let host = free.find(|host| known.copy(*host).is_none() && known.is_open(*host))?;
+    let host = free.find(|host| *host != known.owner() && known.copy(*host).is_none() && known.is_open(*host))?;
     let mut next = known.next()?;
     let copy = Copy {
         id: next.epoch,
@@ -122,12 +140,13 @@ fn give_up(facts: &Facts<'_>) -> Option<Transaction> {
     let known = facts.known;
     let copies = &known.copies.value;
     let counts = |copy: &Copy| copy.state != CopyState::Spared && !copy.drop;
-    if copies.moving.is_some() || copies.copies.values().filter(|copy| counts(copy)).count() <= COPIES {
+    if copies.moving.is_some() || copies.copies.values().filter(|copy| counts(copy)).count() <= known.wanted() {
         return None;
     }
     let surplus = copies.copies.iter().filter(|(host, copy)| {
-        let can_go = counts(copy) && **host != known.owner();
-        can_go && known.there_except(**host).count() >= COPIES
+        let is_replaced = staying(facts).filter(|other| other != *host).count() >= known.wanted();
+        let can_go = counts(copy) && **host != known.owner() && is_replaced;
+        can_go && known.there_except(**host).count() >= known.wanted()
     });
     let (host, copy) = surplus.max_by_key(|(host, _)| {
         (

@@ -18,22 +18,23 @@
 //! has it; write to a file from two hosts.
 
 use plasmavmc_types::{
-    BootId, Copies, CopiesEpoch, Copy, CopyState, HostId, Placement, PowerWanted, Session, VmId, VmRecord,
+    BootId, Copies, CopiesEpoch, Copy, CopyState, HostId, Placement, PowerWanted, Session, VmId, VmRecord, VmSpec,
 };
 
 use crate::stored::{Entry, Key, TheCluster};
 use crate::transaction::Transaction;
-use crate::view::{ClusterView, Stored};
+use crate::view::{ClusterView, Heard, Stored};
 
 pub mod accept;
 pub mod leader;
 pub mod owner;
+pub mod record;
 pub mod replica;
 mod told;
 
 pub use told::told;
 
-/// How many copies a VM has.
+/// How many copies it takes to survive the loss of a host.
 pub const COPIES: usize = 2;
 
 /// A copy whose host has rebooted has everything that was flushed. It may start the VM, as after a power cut, if no better
@@ -80,7 +81,16 @@ impl<'a> Known<'a> {
         self.record.is_some_and(VmRecord::gives_up_disks)
     }
 
-    fn copy(&self, host: HostId) -> Option<&'a Copy> {
+    pub fn spec(&self) -> Option<&'a VmSpec> {
+        self.record.map(VmRecord::spec)
+    }
+
+    /// How many copies the VM is to have.
+    fn wanted(&self) -> usize {
+        self.spec().map_or(COPIES, |spec| spec.copies as usize)
+    }
+
+    pub fn copy(&self, host: HostId) -> Option<&'a Copy> {
         self.copies.value.copies.get(&host)
     }
 
@@ -89,17 +99,17 @@ impl<'a> Known<'a> {
         Some(&session.value)
     }
 
-    fn is_open(&self, host: HostId) -> bool {
+    pub fn is_open(&self, host: HostId) -> bool {
         self.session(host).is_some_and(Session::is_open)
     }
 
     /// The boot that the last session of a host belongs to.
-    fn boot(&self, host: HostId) -> Option<BootId> {
+    pub fn boot(&self, host: HostId) -> Option<BootId> {
         self.session(host).map(|session| session.boot_id)
     }
 
     /// The other hosts whose copies are in the set.
-    fn in_set_except(&self, host: HostId) -> impl Iterator<Item = (HostId, &'a Copy)> {
+    pub fn in_set_except(&self, host: HostId) -> impl Iterator<Item = (HostId, &'a Copy)> {
         let copies = self.copies.value.copies.iter();
         let copies = copies.filter(move |(at, copy)| **at != host && copy.state == CopyState::In);
         copies.map(|(at, copy)| (*at, copy))
@@ -116,6 +126,21 @@ impl<'a> Known<'a> {
         self.in_set_except(host)
             .map(|(at, _)| at)
             .filter(|at| self.is_there(*at))
+    }
+
+    /// Whether another host than this one has everything, or is about to.
+    pub fn has_standby(&self, host: HostId) -> bool {
+        self.copies.value.copies.iter().any(|(at, copy)| {
+            let is_joining = copy.state == CopyState::Copying && copy.boot.is_some() && self.is_open(*at);
+            *at != host && (copy.state == CopyState::In || is_joining && !copy.drop)
+        })
+    }
+
+    /// For how long all hosts of the set that are away have been silent.
+    pub fn nobody_there_ms(&self, heard: &Heard) -> u64 {
+        let copies = self.copies.value.copies.iter();
+        let away = copies.filter(|(host, copy)| copy.state == CopyState::In && !self.is_open(**host));
+        away.map(|(host, _)| heard.silent_ms(*host)).min().unwrap_or_default()
     }
 
     /// Whether a copy that is `in`, but whose host has rebooted, is the best one that can be had.
@@ -154,8 +179,12 @@ impl<'a> Known<'a> {
     /// Writes the record, unless it or the placement has changed since it was read. The record of a deleted VM goes with
     /// its last copy.
     fn commit(&self, next: Copies) -> Transaction {
+        self.commit_with(Transaction::new(), next)
+    }
+
+    fn commit_with(&self, write: Transaction, next: Copies) -> Transaction {
         let key = Key::Copies(self.vm);
-        let write = Transaction::new()
+        let write = write
             .expect(key.clone(), self.copies.revision)
             .expect(Key::Placement(self.vm), self.placement.revision);
         if next.copies.is_empty() && self.is_deleted() {

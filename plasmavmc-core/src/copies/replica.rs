@@ -13,8 +13,7 @@ use plasmavmc_types::{AttemptId, BootId, Copies, CopiesEpoch, Copy, CopyState, H
 use super::Known;
 use crate::transaction::Transaction;
 
-/// Whether the disk of a pool is the one that the store knows. A counter is raised regularly, on the disk before in the
-/// store. So a disk whose counter is lower was restored from a backup, or replaced.
+/// Whether the disk of a pool is the one that the store knows: see [`plasmavmc_types::PoolStamps`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PoolDisk {
     Known,
@@ -29,6 +28,11 @@ impl PoolDisk {
             Self::Known
         }
     }
+}
+
+/// Whether the record says something about the content of this copy that a restored disk would not have.
+pub fn is_trusted(copy: &Copy) -> bool {
+    !(copy.state == CopyState::Copying && copy.full)
 }
 
 /// A QEMU of the VM on this host.
@@ -152,11 +156,17 @@ fn remove(facts: &Facts<'_>) -> Option<Action> {
 fn delete(facts: &Facts<'_>, mine: &Copy) -> Option<Action> {
     let known = facts.known;
     if known.is_deleted() {
-        let has_files = facts.files == Some(mine.id) && known.gives_up_disks();
-        return if has_files { Some(Action::Delete) } else { remove(facts) };
+        return match mine.state {
+            _ if facts.files != Some(mine.id) => remove(facts),
+            _ if known.gives_up_disks() => Some(Action::Delete),
+            CopyState::In => remove(facts),
+            // No other VM may take these over. But an older copy may be the last one that exists.
+            CopyState::Out | CopyState::Spared => Some(Action::PutAside),
+            CopyState::Copying => Some(Action::Delete),
+        };
     }
     let others = known.there_except(facts.me).filter(|host| facts.heard.contains(host));
-    if others.count() < super::COPIES {
+    if others.count() < known.wanted() {
         None
     } else if facts.files == Some(mine.id) {
         Some(Action::Delete)
@@ -172,6 +182,8 @@ fn serve(facts: &Facts<'_>, mine: &Copy, number: CopiesEpoch) -> Option<Action> 
             (true, _) => Some(Action::Export(number)),
             // The files will come back, or the pool is not mounted.
             (false, CopyState::In) => None,
+            // The owner would copy only what the old files lacked.
+            (false, _) if !mine.full => remove(facts),
             (false, _) if facts.files.is_some() => Some(Action::PutAside),
             (false, _) => Some(Action::Create(mine.id)),
         };

@@ -19,7 +19,9 @@ fn boot_of(cluster: &Cluster, host: u32) -> Option<BootId> {
 
 /// VM 1 runs on host 1. Host 1 and 2 have everything, and host 3 has what this state says.
 fn cluster(third: Option<CopyState>) -> Cluster {
-    let cluster = Cluster::of_hosts(4).with_vm(1).placed(1, 1);
+    let cluster = Cluster::of_hosts(4)
+        .with_vm_of(1, |fields| fields.copies = 2)
+        .placed(1, 1);
     let copy = |host, state| Copy {
         id: CopiesEpoch::FIRST,
         state,
@@ -300,12 +302,48 @@ fn an_export_opens_only_after_older_ones_were_killed_and_under_the_boot_of_the_r
     check(&copying, &[4], Some(1), Some(KillExport(CopiesEpoch::from_raw(4))));
     check(&copying, &[], Some(1), Some(Export(NUMBER)));
     check(&copying, &[5], Some(1), None);
-    check(&copying, &[], Some(2), Some(PutAside));
-    check(&copying, &[], None, Some(Create(CopiesEpoch::FIRST)));
+    let new = with_copy(copying.clone(), 3, |copy| copy.full = true);
+    check(&new, &[], Some(2), Some(PutAside));
+    check(&new, &[], None, Some(Create(CopiesEpoch::FIRST)));
     check(&cluster(Some(CopyState::In)), &[], None, None);
     check(&cluster(Some(CopyState::Out)), &[5], Some(1), Some(KillExport(NUMBER)));
     check(&cluster(Some(CopyState::Spared)), &[], Some(1), Some(PutAside));
     check(&copying.booted(3), &[], Some(1), None);
+}
+
+#[test]
+fn a_copy_whose_files_are_gone_is_not_made_from_the_latest_writes_alone() {
+    let copying = cluster(Some(CopyState::Copying));
+    let Some(replica::Action::Commit(write)) = replica_step(&copying, PoolDisk::Known, &[], None, &[]) else {
+        panic!("no commit")
+    };
+    assert!(!committed(&copying, &write).0.copies.contains_key(&host_id(3)));
+}
+
+#[test]
+fn a_vm_that_keeps_its_disks_keeps_every_copy_that_is_whole() {
+    use replica::Action::{Commit, Delete, PutAside};
+    let step = |state| {
+        let mut cluster = cluster(Some(state));
+        let record = &mut cluster.view.vms.get_mut(&vm_id(1)).unwrap().record;
+        let record = &mut record.as_mut().unwrap().value;
+        *record = record.delete().unwrap().keeping_disks();
+        replica_step(&cluster, PoolDisk::Known, &[], Some(1), &[])
+    };
+    assert!(matches!(step(CopyState::In), Some(Commit(_))));
+    let others = [CopyState::Out, CopyState::Spared, CopyState::Copying].map(step);
+    assert_eq!(others, [PutAside, PutAside, Delete].map(Some));
+}
+
+#[test]
+fn a_copy_from_before_a_recovery_of_the_cluster_is_not_overwritten() {
+    let mut recovered = cluster(Some(CopyState::Out));
+    let mut config = recovered.view.settings();
+    config.recovery = config.recovery.next(1);
+    recovered.view.put(config.into(), 1);
+    let running = qemu(Guest::Running, &[(2, replica(true, true))]);
+    let (copies, _) = commit_of(&recovered, owner_step(&recovered, Some(&running), 0));
+    assert_eq!(state(&copies, 3), CopyState::Spared);
 }
 
 #[test]
@@ -376,6 +414,12 @@ fn a_copy_moves_by_adding_one_and_then_giving_up_another() {
         (added.state, added.full, added.id),
         (CopyState::Copying, true, copies.epoch)
     );
+    // The new copy stays while it is being made, and the owner's stays even on a drained host.
+    assert_eq!(
+        leader_step(&with(two.clone(), |known| *known = copies.clone()), &[1, 4], 0),
+        None
+    );
+    assert_eq!(leader_step(&two, &[2, 4], 0), None);
     let three = cluster(Some(CopyState::In));
     let (copies, _) = leader_step(&three, &[1, 3], 0).unwrap();
     let given_up = &copies.copies[&host_id(2)];
@@ -404,7 +448,9 @@ fn the_leader_deletes_the_record_of_a_deleted_vm_that_has_no_copy() {
 #[test]
 fn a_loss_is_accepted_only_for_an_older_copy_that_is_whole() {
     let lost = |third| fenced(fenced(cluster(Some(third)), 1), 2);
-    let check = |cluster: &Cluster, has_files| accept(&known(cluster), host_id(3), has_files);
+    let check = |cluster: &Cluster, has_files: bool| {
+        accept(&known(cluster), host_id(3), has_files.then_some(CopiesEpoch::FIRST))
+    };
     let better = check(&cluster(Some(CopyState::Out)), true);
     assert_eq!(better, Err(NotAccepted::NothingIsLost("h1".to_owned())));
     let mixture = check(&lost(CopyState::Copying), true);
@@ -416,6 +462,20 @@ fn a_loss_is_accepted_only_for_an_older_copy_that_is_whole() {
     assert_eq!(
         [1, 2, 3].map(|host| state(&copies, host)),
         [CopyState::Spared, CopyState::Spared, CopyState::In]
+    );
+}
+
+#[test]
+fn files_from_a_backup_are_accepted_and_no_other_copy_is_overwritten_for_them() {
+    let restored = with(cluster(Some(CopyState::Out)), |copies| {
+        copies.copies.retain(|host, _| *host == host_id(3));
+    });
+    let write = accept(&known(&restored), host_id(1), Some(NUMBER)).unwrap();
+    let (copies, owner) = committed(&restored, &write);
+    assert_eq!((owner, copies.copies[&owner].id), (host_id(1), NUMBER));
+    assert_eq!(
+        [1, 3].map(|host| state(&copies, host)),
+        [CopyState::In, CopyState::Spared]
     );
 }
 

@@ -39,7 +39,10 @@ pub fn told(known: &Known<'_>, clock: impl Fn(u64) -> String) -> String {
     let others = copies
         .iter()
         .filter_map(|(host, copy)| of_copy(&name(*host), copy, &clock));
-    let all: Vec<String> = [first].into_iter().chain(others).collect();
+    let is_alone = copies.len() < known.wanted();
+    let alone = is_alone
+        .then(|| "no other host has a copy: one that is in contact needs the VM's pools and networks".to_owned());
+    let all: Vec<String> = [first].into_iter().chain(others).chain(alone).collect();
     all.join("; ")
 }
 
@@ -49,9 +52,8 @@ fn of_copy(host: &str, copy: &Copy, clock: &impl Fn(u64) -> String) -> Option<St
         CopyState::In => None,
         CopyState::Out if copy.left_at_ms == 0 => Some(format!("{host}'s copy is older")),
         CopyState::Out => Some(format!("{host}'s copy is of {}", clock(copy.left_at_ms))),
+        CopyState::Copying if copy.boot.is_none() => Some(format!("{host} gets a copy while the VM runs")),
         CopyState::Copying => Some(format!("{host}'s copy is not complete and cannot be used")),
-        CopyState::Spared => Some(format!(
-            "{host}'s copy is kept aside, because an older one was accepted"
-        )),
+        CopyState::Spared => Some(format!("{host}'s copy may have newer data, and is kept aside")),
     }
 }

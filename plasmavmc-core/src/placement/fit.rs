@@ -11,9 +11,13 @@ use plasmavmc_types::{Heartbeat, HostId, HostMode, HostName, HostRecord, NicNetw
 
 use super::Loads;
 use super::load::Besides;
-use crate::opened::{Opened, opened};
+use crate::copies::{Known, leader};
+use crate::opened::{Opened, opened_in_place};
 use crate::view::{ClusterView, Heard, HostView};
 use crate::visible::{HostState, has_lost_host, host};
+
+/// A copy on a host that has been away for so long is replaced, if another host can take it. A reboot takes less.
+const REPLACE_COPY_AFTER_MS: u64 = 600_000;
 
 /// A host, with all data that does not depend on the VM.
 #[derive(Debug)]
@@ -25,6 +29,7 @@ pub(super) struct Candidate<'a> {
     /// Reasons against every VM.
     closed: Vec<String>,
     pub is_doubtful: bool,
+    silent_ms: u64,
 }
 
 impl<'a> Candidate<'a> {
@@ -38,6 +43,7 @@ impl<'a> Candidate<'a> {
             heartbeat: known.heartbeat.as_ref().map(|heartbeat| &heartbeat.value),
             closed: closed(view, heard, id, known),
             is_doubtful: heard.is_doubtful(id, &view.timings()),
+            silent_ms: heard.silent_ms(id),
         }
     }
 }
@@ -68,6 +74,7 @@ pub(super) enum Reason<'a> {
     ApartFrom(String),
     TogetherWith(String, String),
     DataOn(String, Vec<Opened<'a>>),
+    NoCopy,
     SizeUnknown,
     Memory { needs: u64, free: u64, of: u64 },
     Processors { needs: u32, free: u64, of: u32 },
@@ -89,6 +96,7 @@ impl fmt::Display for Reason<'_> {
                 let opened: Vec<String> = opened.iter().map(ToString::to_string).collect();
                 write!(f, "cannot open what the VM has on {owner}: {}", opened.join(", "))
             }
+            Self::NoCopy => f.write_str("does not have all data of the VM's disks"),
             Self::SizeUnknown => f.write_str("it has not said yet what it can carry"),
             Self::Memory { needs, free, of } => write!(f, "needs {needs} MB, {free} of {of} free"),
             Self::Processors { needs, free, of } => write!(f, "needs {needs} vcpus, {free} of {of} free"),
@@ -119,10 +127,12 @@ struct Data {
     owner: HostId,
     /// The pools that this host shares with others. `None`: it is permanently gone and cannot be asked.
     shared: Option<Vec<PoolName>>,
+    /// The other hosts whose copies of the disks the VM may start with. `None`: the disks are not replicated.
+    heirs: Option<Vec<HostId>>,
 }
 
 impl<'a> Asking<'a> {
-    pub fn of(view: &'a ClusterView, loads: &'a Loads, record: &'a VmRecord) -> Self {
+    pub fn of(view: &'a ClusterView, heard: &Heard, loads: &'a Loads, record: &'a VmRecord) -> Self {
         let placed = |vm: VmId| Some((vm, loads.place_of(vm)?));
         let affinity = &record.spec().affinity;
         let all = |vms: &[VmId]| vms.iter().copied().filter_map(placed).collect();
@@ -141,7 +151,7 @@ impl<'a> Asking<'a> {
             rather_apart: rather_apart.into_iter().chain(off).collect(),
             rather_together: all(&affinity.prefer_together_with),
             pools: record.spec().pools(),
-            data: data(view, record),
+            data: data(view, heard, record),
         }
     }
 
@@ -174,6 +184,25 @@ impl<'a> Asking<'a> {
         load.memory_mb + memory_mb <= heartbeat.capacity.memory_mb
             && load.vcpus + vcpus <= u64::from(heartbeat.capacity.vcpus)
             && group.iter().all(|asking| asking.fits(candidate))
+    }
+
+    /// Whether a host may have a copy of the VM's disks: it could run the VM, if not now.
+    pub fn may_have_copy(&self, candidate: &Candidate<'_>) -> bool {
+        let Some(heartbeat) = candidate.heartbeat else {
+            return false;
+        };
+        let is_active = candidate.record.is_some_and(|host| host.mode() == HostMode::Active);
+        let mut pools = self.record.spec().own_pools().into_iter();
+        let mut may = is_active
+            && candidate.silent_ms < REPLACE_COPY_AFTER_MS
+            && !pools.any(|pool| heartbeat.facts.shared_pools.contains(&pool));
+        self.against(candidate, &mut |reason| {
+            may &= !matches!(
+                reason,
+                Reason::BoundTo(_) | Reason::DataOn(..) | Reason::Pool(_) | Reason::Network(_)
+            );
+        });
+        may
     }
 
     /// Passes every reason against this host to `tell`.
@@ -214,9 +243,18 @@ impl<'a> Asking<'a> {
         let Some(data) = self.data.as_ref().filter(|data| data.owner != candidate.host) else {
             return;
         };
+        if data
+            .heirs
+            .as_ref()
+            .is_some_and(|heirs| !heirs.contains(&candidate.host))
+        {
+            tell(Reason::NoCopy);
+        }
         let Some(heartbeat) = candidate.heartbeat else { return };
         let stays = |opened: &Opened<'_>| !opened.can_be_opened_by(heartbeat, data.shared.as_deref());
-        let stay: Vec<Opened<'_>> = opened(self.record.spec()).filter(stays).collect();
+        let stay: Vec<Opened<'_>> = opened_in_place(self.record.spec(), data.heirs.is_some())
+            .filter(stays)
+            .collect();
         if !stay.is_empty() {
             tell(Reason::DataOn(self.view.host_name(data.owner), stay));
         }
@@ -251,7 +289,7 @@ impl<'a> Asking<'a> {
     }
 }
 
-fn data(view: &ClusterView, record: &VmRecord) -> Option<Data> {
+fn data(view: &ClusterView, heard: &Heard, record: &VmRecord) -> Option<Data> {
     let vm = view.vms.get(&record.id())?;
     let owner = vm.placement.as_ref()?.value.host;
     // Before the first claim, the VM has no data on any host.
@@ -268,5 +306,6 @@ fn data(view: &ClusterView, record: &VmRecord) -> Option<Data> {
     Some(Data {
         owner,
         shared: (!has_lost_host(view, vm)).then_some(shared),
+        heirs: Known::of(view, record.id()).map(|known| leader::heirs(&known, known.nobody_there_ms(heard))),
     })
 }

@@ -62,9 +62,13 @@ pub fn lacks_at_home(view: &ClusterView, vm: VmId) -> Vec<String> {
     let host = host.and_then(|host| Some((host.record.as_ref()?, host.heartbeat.as_ref()?)));
     if let (Some(vm), Some((record, heartbeat))) = (&known.record, host) {
         let loads = Loads::of(view);
-        Asking::of(view, &loads, &vm.value).lacks(record.value.name(), &heartbeat.value, &mut |reason| {
-            reasons.push(reason.to_string());
-        });
+        Asking::of(view, &Heard::default(), &loads, &vm.value).lacks(
+            record.value.name(),
+            &heartbeat.value,
+            &mut |reason| {
+                reasons.push(reason.to_string());
+            },
+        );
     }
     reasons
 }
@@ -73,6 +77,7 @@ pub fn lacks_at_home(view: &ClusterView, vm: VmId) -> Vec<String> {
 #[derive(Debug)]
 pub struct Roll<'a> {
     view: &'a ClusterView,
+    heard: Heard,
     candidates: Vec<Candidate<'a>>,
 }
 
@@ -83,14 +88,18 @@ impl<'a> Roll<'a> {
             .map(|(id, known)| Candidate::of(view, heard, *id, known))
             .collect();
         candidates.sort_by(|one, other| (&one.name, one.host).cmp(&(&other.name, other.host)));
-        Self { view, candidates }
+        Self {
+            view,
+            heard: heard.clone(),
+            candidates,
+        }
     }
 
     /// Prepares the check of a VM against all hosts with their current load.
     pub fn ask<'p>(&'p self, loads: &'p Loads, vm: VmId) -> Option<Asked<'p>> {
         let asking = |vm: VmId| {
             let record = self.view.vms.get(&vm)?.record.as_ref()?;
-            Some(Asking::of(self.view, loads, &record.value))
+            Some(Asking::of(self.view, &self.heard, loads, &record.value))
         };
         Some(Asked {
             candidates: &self.candidates,
@@ -141,6 +150,15 @@ impl<'p> Asked<'p> {
         })
     }
 
+    /// The hosts that may have a copy of the VM's disks, the emptiest first: it is the most likely to have room for the
+    /// VM after a failure.
+    pub fn for_copies(&self) -> Vec<HostId> {
+        let candidates = self.candidates.iter();
+        let mut hosts: Vec<_> = candidates.filter(|host| self.asking.may_have_copy(host)).collect();
+        hosts.sort_by_key(|host| (self.asking.dislikes(host), std::cmp::Reverse(self.emptiness(host))));
+        hosts.into_iter().map(|candidate| candidate.host).collect()
+    }
+
     /// The result for each host, with the reasons as text, in the order of host names.
     pub fn verdicts(&self) -> impl Iterator<Item = Verdict> {
         self.candidates.iter().map(|candidate| {
@@ -172,8 +190,15 @@ impl<'p> Asked<'p> {
         }
     }
 
-    /// The share of memory that would stay free, in millionths and counted three times, plus the same for processors.
     fn score(&self, candidate: &Candidate<'_>) -> i64 {
+        match (self.mode, candidate.heartbeat) {
+            (PlacementMode::Pack, Some(_)) => 4_000_000 - self.emptiness(candidate),
+            _ => self.emptiness(candidate),
+        }
+    }
+
+    /// The share of memory that would stay free, in millionths and counted three times, plus the same for processors.
+    fn emptiness(&self, candidate: &Candidate<'_>) -> i64 {
         let Some(heartbeat) = candidate.heartbeat else { return 0 };
         let (load, spec) = (self.asking.besides.on(candidate.host), self.asking.record.spec());
         let free = |capacity: u64, used: u64, needed: u64| {
@@ -183,11 +208,7 @@ impl<'p> Asked<'p> {
         let memory = free(heartbeat.capacity.memory_mb, load.memory_mb, spec.memory_mb);
         let vcpus = u64::from(heartbeat.capacity.vcpus);
         let processors = free(vcpus, load.vcpus, u64::from(spec.vcpus));
-        let emptiness = i64::try_from(memory * 3 + processors).unwrap_or(i64::MAX);
-        match self.mode {
-            PlacementMode::Spread => emptiness,
-            PlacementMode::Pack => 4_000_000 - emptiness,
-        }
+        i64::try_from(memory * 3 + processors).unwrap_or(i64::MAX)
     }
 }
 

@@ -7,14 +7,15 @@ use super::{ControlKind, Planning};
 use crate::code::Code;
 use crate::stored::{Entry, Key};
 use crate::transaction::{OPERATIONS_AT_ONCE, Transaction};
-use crate::view::{Stored, VmView};
+use crate::view::{ClusterView, Stored, VmView};
 use crate::visible::{has_lost_host, runs_nowhere};
 
 impl<'a> Planning<'a> {
     pub(super) fn forget_deleted(&mut self) {
         let is_over = |vm: &VmView| {
             let is_deleted = vm.record.as_ref().is_some_and(|record| record.value.is_deleted());
-            is_deleted && ((runs_no_more(vm) && !has_volumes(vm)) || has_lost_host(self.view, vm))
+            let is_gone = (runs_no_more(vm) && !has_volumes(vm)) || has_lost_host(self.view, vm);
+            is_deleted && is_gone && !has_copies(self.view, vm)
         };
         let over: Vec<_> = self.view.vms.iter().filter(|(_, vm)| is_over(vm)).collect();
         for (id, vm) in over {
@@ -65,6 +66,14 @@ fn has_volumes(vm: &VmView) -> bool {
             .status
             .as_ref()
             .is_some_and(|status| !status.value.volumes.is_empty())
+}
+
+/// Whether a host that is in contact still has to remove its copy of the disks. The files of other hosts stay, and are
+/// listed as volumes without a VM.
+fn has_copies(view: &ClusterView, vm: &VmView) -> bool {
+    let hosts = vm.copies.iter().flat_map(|copies| copies.value.copies.keys());
+    let mut sessions = hosts.filter_map(|host| view.hosts.get(host)?.session.as_ref());
+    sessions.any(|session| session.value.is_open())
 }
 
 /// How an operation ends if its VM no longer exists.

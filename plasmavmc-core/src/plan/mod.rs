@@ -8,6 +8,7 @@
 //!   held      VMs from before the cluster was recovered that may run on a lost host
 //!   place     VMs that are wanted on and not placed yet
 //!   moves     stopped VMs on a host that cannot start them, or is being drained
+//!   copies    which hosts have copies of replicated disks; VMs whose host has lost what it had of them
 //!   notes     why something waits
 //!   garbage   operations that were kept long enough
 //! ```
@@ -19,6 +20,7 @@
 //! claimed, or it was leased and its host is fenced); act on a fence that is not stored yet; write what it did not
 //! compare; decide differently on the same view.
 
+mod copies;
 mod evidence;
 mod failover;
 mod fence;
@@ -61,6 +63,8 @@ pub enum ControlKind {
     Retry,
     /// Moves a VM to another host, because it was leased and its current host was fenced.
     Failover,
+    /// Adds or gives up a copy of a VM's disks.
+    Copies,
     Forget,
     FinishOperation,
     NoteWaiting,
@@ -75,6 +79,7 @@ impl ControlKind {
             ControlKind::Place => "place",
             ControlKind::Replace => "relocate",
             ControlKind::Retry => "retry-elsewhere",
+            ControlKind::Copies => "copies",
             ControlKind::Forget => "forget",
             ControlKind::FinishOperation => "finish",
             ControlKind::NoteWaiting => WAIT,
@@ -93,6 +98,7 @@ pub fn plan(view: &ClusterView, heard: &Heard, now_ms: u64) -> Vec<ControlAction
     planning.fail_over();
     planning.place_all();
     planning.move_stopped();
+    planning.keep_copies();
     planning.collect_garbage();
     planning.actions
 }

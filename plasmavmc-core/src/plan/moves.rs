@@ -153,7 +153,7 @@ impl Planning<'_> {
         false
     }
 
-    fn relocate(
+    pub(super) fn relocate(
         &mut self,
         kind: ControlKind,
         vm: &VmView,

@@ -4,6 +4,7 @@ use plasmavmc_types::{HostId, Placement, VmId, VmRecord};
 
 use super::{ControlKind, Planning, is_wanted_on, living};
 use crate::boot;
+use crate::copies::{Known, leader};
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::{Stored, VmView};
@@ -128,6 +129,11 @@ impl<'a> Planning<'a> {
         let Some(placement) = placement else { return false };
         let id = record.value.id();
         let change = also(self.place_change(vm, record, placement, &text));
+        let change = match Known::of(self.view, id) {
+            Some(copies) => leader::hand_over(&copies, choice.host, change),
+            None => Some(change),
+        };
+        let Some(change) = change else { return false };
         let mut decision = self.decision(kind, id, Some(choice.host), text);
         decision.evidence = self.facts_of_vm(vm);
         let left = vm.placement.as_ref().map(|from| from.value.host);

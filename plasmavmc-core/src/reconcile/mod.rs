@@ -91,6 +91,11 @@ fn next_step(case: &Case<'_>) -> Option<HostAction> {
         return Some(clear);
     }
     let placed = case.placed_here()?;
+    // A guest with replicated disks executes only after their record says which copies get its writes.
+    let copies = case.vm.stored.copies.as_ref();
+    if placed.living().is_some() && copies.is_some_and(|copies| !copies.value.live) {
+        return None;
+    }
     start::act(&placed)
         .or_else(|| orders::act(&placed))
         .or_else(|| leave::act(&placed))

@@ -12,8 +12,8 @@ use std::num::NonZeroU16;
 
 use plasmavmc_types::{
     Copies, Decision, Environment, Heartbeat, HostId, HostRecord, Image, ImageDigest, ImageName, Job, Network,
-    NetworkAddress, Operation, OperationId, Placement, RequestId, Session, ShortName, TokenId, UserName, VmId, VmName,
-    VmNumber, VmRecord, VmStatus,
+    NetworkAddress, Operation, OperationId, Placement, PoolStamps, RequestId, Session, ShortName, TokenId, UserName,
+    VmId, VmName, VmNumber, VmRecord, VmStatus,
 };
 
 use crate::view::{ClusterView, Stored};
@@ -41,6 +41,8 @@ stored! {
     Status(VmId) = VmStatus, "/vms/", "/status", in vms.status;
     /// Which hosts have a copy of the VM's disks, and which copies are in sync.
     Copies(VmId) = Copies, "/vms/", "/copies", in vms.copies;
+    /// Shows whether a pool with copies was restored from a backup.
+    PoolStamps(HostId) = PoolStamps, "/pool-stamps/", "", in pool_stamps;
     /// The VM that has this name.
     Name(VmName) = VmId, "/names/", "", in names;
     /// The VM that has this number.
@@ -91,6 +93,7 @@ impl Key {
             | Self::Placement(_)
             | Self::Status(_)
             | Self::Copies(_)
+            | Self::PoolStamps(_)
             | Self::Name(_)
             | Self::Number(_)
             | Self::Address(_)

@@ -41,6 +41,7 @@ fn keys_are_what_people_find_in_the_store() {
             Key::DroppedImage(ImageDigest::new([0xa7; 32])),
             format!("/dropped-images/{}", "a7".repeat(32)),
         ),
+        (Key::PoolStamps(HostId::from_uuid(uuid)), format!("/pool-stamps/{id}")),
         (Key::KeptDisks(vm), format!("/kept-disks/{id}")),
         (Key::Job(OperationId::from_uuid(uuid)), format!("/jobs/{id}")),
         (Key::Request(RequestId::new("r.1").unwrap()), "/requests/r.1".to_owned()),

@@ -1,99 +1,78 @@
 //! Changes which replicas the guest's writes go to. All disks change in one pause.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
 
 use plasmavmc_types::Disk;
 use serde_json::{Value, json};
 
 use super::graph::Graph;
 use super::replica::{ReplicaName, failing, hold_node, is_replica, set_node, set_options, stand_in};
-use super::{COMMAND, Copies, CopiesError, DISK_COMMAND, unless_refused};
+use super::{COMMAND, Copies, CopiesError, DISK_COMMAND, key, unless_refused};
 use crate::argv::{disk_node, top_options};
-
-/// The guest stands still until [`Copies::go_on`].
-#[derive(Debug)]
-#[must_use = "the guest stands still"]
-pub struct Halted {
-    /// Whether it executed before. If not, it does not go on either: a user has paused it, or it has not begun. After a
-    /// change that was interrupted, only the caller knows.
-    pub executed: bool,
-    /// The replicas that its writes go to from now on.
-    pub members: Vec<ReplicaName>,
-    /// Why the replica that was to join has not. The others are as before.
-    pub failure: Option<CopiesError>,
-    left: Vec<ReplicaName>,
-    since: Instant,
-}
+use crate::file;
 
 impl Copies {
     /// Pauses the guest, copies what is left, and lets the replica take part in every write, beside those that stay.
     ///
-    /// The pause is short if [`Copies::catch_up`] has left little, and if the replica's files were just synced. The
-    /// replica counts only after the guest has gone on and [`Copies::flush`] has succeeded. If this fails, the guest may
-    /// stand still: [`Copies::leave`] takes out what has joined.
-    pub async fn join(&self, joining: &ReplicaName, staying: &[ReplicaName]) -> Result<Halted, CopiesError> {
+    /// The pause is short if [`Copies::catch_up`] has left little. The replica counts only after [`Copies::go_on`] and
+    /// [`Copies::flush`] have succeeded. If this fails, [`Copies::leave`] takes out what has joined.
+    pub async fn join(&self, joining: &ReplicaName, staying: &[ReplicaName]) -> Result<(), CopiesError> {
         self.require_sets().await?;
         self.withdraw_content().await?;
-        let members = [staying, std::slice::from_ref(joining)].concat();
-        let plans = self.plan(&members).await?;
-        let executed = self.executes().await?;
-        let since = Instant::now();
-        self.ask("stop", json!({})).await?;
-        let joined = async {
-            self.pass(joining, None).await?;
-            self.carry_out(plans).await
-        };
-        let halted = |members, failure, left| Halted {
-            executed,
-            members,
-            failure,
-            left,
-            since,
-        };
-        match joined.await {
-            Ok(()) => Ok(halted(members, None, Vec::new())),
-            Err(error) => {
-                self.cut(std::slice::from_ref(joining)).await?;
-                self.carry_out(self.plan(staying).await?).await?;
-                Ok(halted(staying.to_vec(), Some(error), vec![joining.clone()]))
-            }
+        let plans = self.plan(&[staying, std::slice::from_ref(joining)].concat()).await?;
+        self.halt().await?;
+        self.pass(joining, None).await?;
+        self.carry_out(plans).await?;
+        // A user or a thaw may have resumed the guest after the last pass.
+        match self.missing(joining).await? {
+            0 => Ok(()),
+            _ => Err(CopiesError::Overtaken),
         }
     }
 
-    /// Takes replicas out, whether they answer or not. The guest must not go on before it is recorded that they do not
-    /// count any more: its writes that failed are repeated then, without them.
-    ///
-    /// `leaving` has to name every replica that may be silent. If this fails, call it again with all of them.
-    pub async fn leave(&self, leaving: &[ReplicaName], staying: &[ReplicaName]) -> Result<Halted, CopiesError> {
-        self.cut(leaving).await?;
+    /// Pauses the guest, and takes all other replicas out, whether they answer or not. It must be recorded before that
+    /// they do not count any more: writes that have failed are repeated without them. If this fails, call it again.
+    pub async fn leave(&self, staying: &[ReplicaName]) -> Result<(), CopiesError> {
+        self.cut_others(staying).await?;
         self.withdraw_content().await?;
         let plans = self.plan(staying).await?;
-        let executed = self.executes().await?;
-        let since = Instant::now();
-        self.ask("stop", json!({})).await?;
-        self.carry_out(plans).await?;
-        Ok(Halted {
-            executed,
-            members: staying.to_vec(),
-            failure: None,
-            left: leaving.to_vec(),
-            since,
-        })
+        self.halt().await?;
+        self.carry_out(plans).await
     }
 
-    /// Lets the guest go on, if its writes reach exactly the members. Nothing else may let a guest with replicas go on.
-    /// Returns how long it stood still.
-    pub async fn go_on(&self, halted: Halted) -> Result<Duration, CopiesError> {
-        self.require_members(&halted.members).await?;
-        if halted.executed {
-            self.qmp.execute_raw("cont", json!({}), COMMAND).await?;
+    /// Pauses a guest that executes. The mark tells the next server that no user has asked for this.
+    async fn halt(&self) -> Result<(), CopiesError> {
+        let mark = || key::create(&self.directory.join(file::HALTED));
+        let mut events = self.qmp.events();
+        let is_running = self.status().await? == "running";
+        if is_running {
+            mark()?;
         }
-        let pause = halted.since.elapsed();
-        if let Err(error) = self.forget(&halted.left).await {
-            tracing::warn!(%error, "something of a replica that has left stays in QEMU");
+        self.ask("stop", json!({})).await?;
+        // A start or a thaw may have resumed the guest between the two commands.
+        if !is_running && events.has_received("STOP") {
+            mark()?;
         }
-        Ok(pause)
+        Ok(())
+    }
+
+    /// Whether the guest was paused for a change, and waits for [`Copies::go_on`].
+    pub fn is_halted(&self) -> bool {
+        self.directory.join(file::HALTED).symlink_metadata().is_ok()
+    }
+
+    /// Lets a guest go on that a change or a failed write has paused, if its writes reach exactly these replicas.
+    pub async fn go_on(&self, members: &[ReplicaName]) -> Result<(), CopiesError> {
+        self.require_members(members).await?;
+        let is_halted = self.is_halted();
+        if is_halted || self.status().await? == "io-error" {
+            // The guest may have powered off just before the pause.
+            unless_refused(self.qmp.execute_raw("cont", json!({}), COMMAND).await)?;
+        }
+        if is_halted {
+            std::fs::remove_file(self.directory.join(file::HALTED))?;
+        }
+        Ok(())
     }
 
     /// Fails unless the guest's writes reach all disks and exactly these replicas.
@@ -113,24 +92,41 @@ impl Copies {
         }
     }
 
+    fn nodes_of(&self, replicas: &[ReplicaName]) -> Vec<String> {
+        let nodes = replicas
+            .iter()
+            .flat_map(|name| self.disks.iter().map(|disk| name.node(disk)));
+        nodes.collect()
+    }
+
     /// Cuts the connections to replicas. What waits for them fails at once, even if QEMU itself waits.
     pub(super) async fn cut(&self, replicas: &[ReplicaName]) -> Result<(), CopiesError> {
-        for (name, disk) in replicas
-            .iter()
-            .flat_map(|name| self.disks.iter().map(move |disk| (name, disk)))
-        {
-            let instance = json!({ "type": "block-node", "node-name": name.node(disk) });
-            let cut = self
-                .qmp
-                .execute_urgent("yank", json!({ "instances": [instance] }), COMMAND);
-            unless_refused(cut.await)?;
+        for node in self.nodes_of(replicas) {
+            self.yank(&node).await?;
         }
         Ok(())
     }
 
-    /// Whether the guest executes, or would if a write had not failed.
-    async fn executes(&self) -> Result<bool, CopiesError> {
-        Ok(matches!(self.status().await?.as_str(), "running" | "io-error"))
+    /// The same for all but these, also for those that the caller does not know.
+    async fn cut_others(&self, staying: &[ReplicaName]) -> Result<(), CopiesError> {
+        let staying = self.nodes_of(staying);
+        let connections = self.qmp.execute_urgent("query-yank", json!({}), COMMAND).await?;
+        let connections = connections.as_array().into_iter().flatten();
+        let nodes = connections.filter_map(|connection| connection["node-name"].as_str());
+        let others: Vec<&str> = nodes
+            .filter(|node| !staying.iter().any(|stays| stays == node))
+            .collect();
+        for node in others {
+            self.yank(node).await?;
+        }
+        Ok(())
+    }
+
+    async fn yank(&self, node: &str) -> Result<(), CopiesError> {
+        let instances = json!({ "instances": [{ "type": "block-node", "node-name": node }] });
+        Ok(unless_refused(
+            self.qmp.execute_urgent("yank", instances, COMMAND).await,
+        )?)
     }
 
     pub(super) async fn status(&self) -> Result<String, CopiesError> {
@@ -179,6 +175,7 @@ impl Copies {
         const TRIAL: &str = "trial";
         let member = json!({ "driver": "blkdebug", "image": { "driver": "null-co" } });
         let set = json!({ "driver": "quorum", "node-name": TRIAL, "vote-threshold": 1, "children": [member] });
+        unless_refused(self.ask("blockdev-del", json!({ "node-name": TRIAL })).await)?;
         self.ask("blockdev-add", set).await?;
         self.ask("blockdev-del", json!({ "node-name": TRIAL })).await?;
         Ok(())

@@ -42,6 +42,10 @@ impl Nodes {
         size.and_then(Value::as_u64).unwrap_or_default()
     }
 
+    pub fn file(&self, node: &str) -> Option<&str> {
+        self.0.get(node)?.get("file")?.as_str()
+    }
+
     /// How many bytes a bitmap marks; `None`: there is no such bitmap.
     fn marked(&self, node: &str, bitmap: &str) -> Option<u64> {
         let mut bitmaps = self.0.get(node)?.get("dirty-bitmaps")?.as_array()?.iter();
@@ -125,6 +129,9 @@ impl Copies {
     }
 
     async fn try_attach(&self, replica: &Replica) -> Result<(), CopiesError> {
+        replica.key.write(&self.directory, self.user)?;
+        let key = json!({ "qom-type": "tls-creds-psk", "id": replica.name.key_id(), "dir": ".", "endpoint": "client" });
+        self.ask("object-add", key).await?;
         let nodes = self.nodes().await?;
         for disk in &self.disks {
             let name = || disk.name.clone();
@@ -134,11 +141,13 @@ impl Copies {
                 return Err(CopiesError::NotTracked { disk: name() });
             };
             // QEMU does nothing else while it connects.
-            greeted(*address).await.map_err(|problem| CopiesError::Unreachable {
-                replica: replica.name.clone(),
-                address: address.to_string(),
-                problem: problem.to_string(),
-            })?;
+            greeted(*address, COMMAND)
+                .await
+                .map_err(|problem| CopiesError::Unreachable {
+                    replica: replica.name.clone(),
+                    address: address.to_string(),
+                    problem: problem.to_string(),
+                })?;
             let options = replica.options(disk, *address);
             self.qmp.execute_raw("blockdev-add", options, COMMAND).await?;
         }
@@ -172,6 +181,7 @@ impl Copies {
                 unless_refused(self.ask("blockdev-del", node).await)?;
                 self.end_bitmap(disk, &name.left_bitmap()).await?;
             }
+            unless_refused(self.ask("object-del", json!({ "id": name.key_id() })).await)?;
         }
         Ok(())
     }
@@ -202,7 +212,7 @@ impl Copies {
         Ok(left)
     }
 
-    async fn missing(&self, replica: &ReplicaName) -> Result<u64, CopiesError> {
+    pub(super) async fn missing(&self, replica: &ReplicaName) -> Result<u64, CopiesError> {
         let nodes = self.nodes().await?;
         let mut sum = 0;
         for disk in &self.disks {
@@ -276,6 +286,8 @@ impl Copies {
     pub async fn mark(&self, copy: &str, disk: &ShortName, parts: &[Range<u64>]) -> Result<(), CopiesError> {
         let (top, node, bitmap) = (top_node(disk), format!("mark-{}", key(disk)), "parts");
         let size = self.nodes().await?.size(&top);
+        // An earlier call may have been interrupted.
+        unless_refused(self.ask("blockdev-del", json!({ "node-name": node })).await)?;
         // QEMU has no command that sets bits, but it can merge the bitmap of a node that nobody reads.
         let empty = json!({ "driver": "null-co", "node-name": node, "size": size });
         self.ask("blockdev-add", empty).await?;
@@ -357,7 +369,7 @@ async fn wait_for_news(events: &mut Events) {
     let _ = timeout(LOOK, news).await;
 }
 
-async fn greeted(address: SocketAddr) -> std::io::Result<()> {
+pub(super) async fn greeted(address: SocketAddr, within: Duration) -> std::io::Result<()> {
     let greet = async {
         let mut said = [0; GREETING.len()];
         TcpStream::connect(address).await?.read_exact(&mut said).await?;
@@ -366,7 +378,7 @@ async fn greeted(address: SocketAddr) -> std::io::Result<()> {
             false => Err(std::io::Error::other("another program answers there")),
         }
     };
-    timeout(COMMAND, greet)
+    timeout(within, greet)
         .await
         .unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()))
 }

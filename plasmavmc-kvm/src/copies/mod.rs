@@ -17,18 +17,20 @@
 //! a replica has received may get lost with its program or its host.
 //!
 //! Must never happen: the guest goes on with half of a change, or with a replica too few or too many ([`Copies::go_on`]
-//! compares them, and nothing else here says `cont`); QEMU waits for a silent replica: its connections are cut first, by
+//! compares them; if somebody else says `cont` in the middle of a change, writes fail, or the replica does not join); QEMU waits for a silent replica: its connections are cut first, by
 //! commands that QEMU executes even while it waits.
 
-mod certificates;
 mod change;
 mod copy;
 mod graph;
+mod key;
 mod replica;
+mod watch;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use futures::FutureExt;
 use plasmavmc_types::{Disk, ShortName, VmSpec};
 use serde_json::{Value, json};
 
@@ -38,8 +40,7 @@ use crate::qmp::{ConnectError, Qmp, QmpError, connect_for_urgent};
 
 use graph::Graph;
 
-pub use certificates::{CertificateFiles, write_certificates};
-pub use change::Halted;
+pub use key::ReplicaKey;
 pub use replica::{Replica, ReplicaName};
 
 /// For a command that QEMU answers from memory.
@@ -60,6 +61,10 @@ pub enum CopiesError {
         address: String,
         problem: String,
     },
+    #[error("cannot write to the runtime directory of the VM")]
+    Directory(#[from] std::io::Error),
+    #[error("the guest has written while the replica joined")]
+    Overtaken,
     #[error("it is not known what the replica lacks of disk {disk}: compare or copy everything")]
     NotTracked { disk: ShortName },
     #[error("disk {disk} has {have_bytes} bytes, but its replica has {replica_bytes}")]
@@ -92,19 +97,22 @@ pub struct Attached {
 ///
 /// One caller at a time changes them. If its server ends in the middle of a change, the next one calls
 /// [`Copies::leave`] or [`Copies::join`] again, which begin with whatever they find.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Copies {
     directory: PathBuf,
+    /// The user and group that QEMU runs as, if they are not our own.
+    user: Option<(u32, u32)>,
     qmp: Qmp,
     disks: Vec<Disk>,
 }
 
 impl Copies {
     /// `directory` is the VM's runtime directory. The VM was started with [`crate::argv::Placed::copies`].
-    pub async fn connect(directory: &Path, spec: &VmSpec) -> Result<Self, CopiesError> {
+    pub async fn connect(directory: &Path, spec: &VmSpec, user: Option<(u32, u32)>) -> Result<Self, CopiesError> {
         let connection = connect_for_urgent(&directory.join(file::COPIES_SOCKET), COMMAND).await?;
         Ok(Self {
             directory: directory.to_owned(),
+            user,
             qmp: connection.qmp,
             disks: spec
                 .disks
@@ -118,6 +126,10 @@ impl Copies {
     /// Ends the connection, so that another one can be made.
     pub async fn close(self) {
         self.qmp.close().await;
+    }
+
+    pub fn is_closed(&self) -> bool {
+        self.qmp.ended().now_or_never().is_some()
     }
 
     /// Which of these replicas take part in every write, for a server that finds the VM running.
@@ -139,22 +151,6 @@ impl Copies {
 
     async fn ask(&self, command: &str, arguments: Value) -> Result<Value, QmpError> {
         self.qmp.execute_raw(command, arguments, DISK_COMMAND).await
-    }
-
-    /// Lets QEMU read the certificates with which it connects to replicas, or read new ones. Open connections stay. See
-    /// [`write_certificates`].
-    pub async fn use_certificates(&self, directory: &Path) -> Result<(), CopiesError> {
-        let old = self.ask("object-del", json!({ "id": replica::CREDENTIALS })).await;
-        unless_refused(old)?;
-        let new = json!({
-            "qom-type": "tls-creds-x509",
-            "id": replica::CREDENTIALS,
-            "dir": directory,
-            "endpoint": "client",
-            "verify-peer": true,
-        });
-        self.ask("object-add", new).await?;
-        Ok(())
     }
 }
 

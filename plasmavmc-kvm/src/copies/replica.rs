@@ -7,10 +7,9 @@ use std::net::SocketAddr;
 use plasmavmc_types::{Disk, ShortName};
 use serde_json::{Value, json};
 
+use super::ReplicaKey;
 use crate::argv::{digest, disk_node, key};
 
-/// The id of the certificates with which QEMU connects to replicas.
-pub(super) const CREDENTIALS: &str = "copies";
 /// As many digits as fit into the name of a block node.
 const TAG_BITS: u32 = 36;
 
@@ -35,6 +34,11 @@ impl ReplicaName {
         format!("{}/{disk}", self.text)
     }
 
+    /// The number of the opening in such a name.
+    pub fn export_in(name: &str) -> Option<u64> {
+        name.split('.').nth(1)?.parse().ok()
+    }
+
     /// Marks what the copy may lack on its disk, whichever opening it has.
     pub(super) fn bitmap(&self) -> String {
         bitmap_of(&self.copy)
@@ -48,6 +52,11 @@ impl ReplicaName {
 
     fn tag(&self) -> u64 {
         digest(&self.text) >> (u64::BITS - TAG_BITS)
+    }
+
+    /// The object in QEMU that has the key.
+    pub(super) fn key_id(&self) -> String {
+        format!("key-{:09x}", self.tag())
     }
 
     /// The block node of the replica of this disk.
@@ -72,14 +81,12 @@ pub struct Replica {
     pub name: ReplicaName,
     /// Where each disk is offered.
     pub disks: BTreeMap<ShortName, SocketAddr>,
-    /// The name in the certificate of the replica's host; `None`: without encryption. See
-    /// [`super::Copies::use_certificates`].
-    pub certified: Option<String>,
+    pub key: ReplicaKey,
 }
 
 impl Replica {
     pub(super) fn options(&self, disk: &Disk, address: SocketAddr) -> Value {
-        let mut node = json!({
+        json!({
             "driver": "nbd",
             "node-name": self.name.node(disk),
             "server": { "type": "inet", "host": address.ip().to_string(), "port": address.port().to_string() },
@@ -87,12 +94,8 @@ impl Replica {
             // A lost connection is an error at once, and nobody connects again: what was not flushed may be gone.
             "reconnect-delay": 0,
             "discard": "unmap",
-        });
-        if let Some(certified) = &self.certified {
-            node["tls-creds"] = CREDENTIALS.into();
-            node["tls-hostname"] = certified.as_str().into();
-        }
-        node
+            "tls-creds": self.name.key_id(),
+        })
     }
 }
 

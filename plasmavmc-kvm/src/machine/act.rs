@@ -126,6 +126,8 @@ async fn press_power_button(hands: &Hands, action: Action, within: Duration) -> 
 
 /// Ends the process of a guest that has powered off.
 pub async fn finish(hands: &Hands, action: Action) -> Result<(), MachineError> {
+    // Without a flush that is known to have succeeded, replicas are compared at the next start.
+    let _ = tokio::time::timeout(patience::QUIT, hands.channels.end.lock()).await;
     if let Some(qmp) = &hands.qmp {
         // Only the end of the process counts, and it may come before the response.
         let _ = qmp.execute_raw("quit", json!({}), patience::QUIT).await;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use plasmavmc_guard::wire::Key;
 use plasmavmc_types::{AgentPolicy, AllowedPorts, Cdrom, Disk, Nic, ShortName};
 use tokio::net::UnixStream;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 
 use super::error::MachineError;
 use super::hands::Channels;
@@ -133,6 +133,12 @@ impl Machine {
 
     pub fn channels(&self) -> &Channels {
         &self.channels
+    }
+
+    /// Keeps QEMU from ending for some seconds after its guest has powered off, or until the result is dropped. `None`:
+    /// somebody else does.
+    pub fn delay_end(&self) -> Option<OwnedMutexGuard<()>> {
+        Arc::clone(&self.channels.end).try_lock_owned().ok()
     }
 
     /// Lets the guest execute for the first time.

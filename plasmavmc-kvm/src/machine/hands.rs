@@ -7,7 +7,7 @@ use std::time::Duration;
 use plasmavmc_guard::wire::Key;
 use plasmavmc_types::{AgentPolicy, QemuRunState};
 use serde_json::{Value, json};
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 
 use super::error::MachineError;
 use super::{Action, Host, MachineState, NotNow, Phase, patience};
@@ -29,6 +29,8 @@ pub struct Channels {
     pub telemetry: Telemetry,
     /// Where QEMU offers the screen, if the VM has one.
     pub(super) screen: PathBuf,
+    /// QEMU stays for a moment after its guest has powered off, while somebody holds this.
+    pub(super) end: Arc<Mutex<()>>,
 }
 
 impl Channels {
@@ -74,6 +76,7 @@ impl Channels {
             console: Console::attach_after(listen(file::CONSOLE_SOCKET)?, SCROLLBACK_BYTES, past),
             telemetry: Telemetry::listen(&directory.path().join(file::PLASMA_AGENT_SOCKET), vm, owner)?,
             screen: directory.path().join(file::VNC_SOCKET),
+            end: Arc::default(),
         })
     }
 }

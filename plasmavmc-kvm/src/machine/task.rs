@@ -244,7 +244,8 @@ impl Task {
     fn answered(&mut self, state: QemuRunState) {
         if std::mem::take(&mut self.is_outdated) {
             self.ask();
-        } else {
+        } else if state != QemuRunState::Paused || !self.directory.is_marked_halted() {
+            // The milliseconds in which a replica joins or leaves are no pause that anybody should see.
             self.report(state);
         }
     }

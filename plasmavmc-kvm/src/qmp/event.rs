@@ -56,6 +56,14 @@ impl Events {
         Self { receiver }
     }
 
+    /// Whether an event of this name is among those that have arrived. It takes them, and does not wait.
+    pub fn has_received(&mut self, name: &str) -> bool {
+        let Some(receiver) = &mut self.receiver else {
+            return false;
+        };
+        std::iter::from_fn(|| receiver.try_recv().ok()).any(|event| event.name == name)
+    }
+
     /// The next event. Cancel-safe.
     pub async fn next(&mut self) -> Result<Event, EventsError> {
         let Some(receiver) = &mut self.receiver else {

@@ -6,6 +6,7 @@
 //!     lock                 flock'd as long as the QEMU or its starter lives
 //!     machine.json         what is started, written before it is
 //!     frozen               exists while the guest is paused because the lease expired; a thaw resumes it
+//!     halted               exists while the guest is paused because a replica joins or leaves
 //!     qmp.sock             QEMU listens
 //!     copies.sock content.sock     QEMU listens, if its disks can have replicas
 //!     qga.sock agent.sock console.sock     we listen
@@ -159,6 +160,10 @@ impl RuntimeDirectory {
 
     pub fn is_marked_frozen(&self) -> bool {
         rustix::fs::statat(&self.directory, file::FROZEN, AtFlags::SYMLINK_NOFOLLOW).is_ok()
+    }
+
+    pub fn is_marked_halted(&self) -> bool {
+        rustix::fs::statat(&self.directory, file::HALTED, AtFlags::SYMLINK_NOFOLLOW).is_ok()
     }
 
     pub fn unmark_frozen(&self) -> Result<(), RuntimeError> {

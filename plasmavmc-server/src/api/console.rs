@@ -21,9 +21,10 @@ use plasmavmc_proto::api::{
 use plasmavmc_proto::node::node_client::NodeClient;
 use plasmavmc_proto::node::node_server::Node;
 use plasmavmc_proto::node::{
-    AuthorityRequest, AuthorityResponse, FetchImageRequest, FetchImageResponse, ListeningRequest, ListeningResponse,
+    AuthorityRequest, AuthorityResponse, FetchImageRequest, FetchImageResponse, FindCopyRequest, FindCopyResponse,
+    ListeningRequest, ListeningResponse, OpenReplicaRequest, OpenReplicaResponse,
 };
-use plasmavmc_types::{Address, HostId, PowerWanted, VmId};
+use plasmavmc_types::{Address, CopiesEpoch, HostId, PowerWanted, VmId};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
@@ -356,6 +357,23 @@ impl Node for NodeService {
         let images = self.place.images.as_ref().ok_or(ApiError::Witness)?;
         let pieces = images.send(&request.get_ref().volume).await?;
         Ok(Response::new(ReceiverStream::new(pieces).boxed()))
+    }
+
+    type OpenReplicaStream = BoxStream<'static, Result<OpenReplicaResponse, Status>>;
+
+    async fn open_replica(
+        &self,
+        request: Request<OpenReplicaRequest>,
+    ) -> Result<Response<Self::OpenReplicaStream>, Status> {
+        let keepers = self.place.keepers.as_ref().ok_or(ApiError::Witness)?;
+        let answers = keepers.open(request.into_inner()).await?;
+        Ok(Response::new(ReceiverStream::new(answers).boxed()))
+    }
+
+    async fn find_copy(&self, request: Request<FindCopyRequest>) -> Result<Response<FindCopyResponse>, Status> {
+        let keepers = self.place.keepers.as_ref().ok_or(ApiError::Witness)?;
+        let copy = keepers.find(&request.get_ref().vm).await?.map(CopiesEpoch::get);
+        Ok(Response::new(FindCopyResponse { copy }))
     }
 
     async fn authority(&self, request: Request<AuthorityRequest>) -> Result<Response<AuthorityResponse>, Status> {

@@ -1,6 +1,8 @@
 //! `plasmavmc.HostService`.
 
+use plasmavmc_core::protection::{Fate, after_loss};
 use plasmavmc_core::view::{ClusterView, Heard, Stored, revision_of};
+use plasmavmc_core::visible;
 use plasmavmc_proto::api::host_service_server::HostService;
 use plasmavmc_proto::api::prepare_host_shutdown_request::Vms;
 use plasmavmc_proto::api::{
@@ -37,6 +39,27 @@ fn shown(backend: &Backend, host: &str) -> Result<api::Host, ApiError> {
     backend.look(|view, heard| {
         let id = find_host(view, host)?;
         seen(backend, view, heard, id).ok_or_else(|| ApiError::HostNotFound(host.to_owned()))
+    })
+}
+
+async fn predict_loss(backend: &Backend, host: &str) -> Result<api::PredictHostLossResponse, ApiError> {
+    backend.catch_up().await?;
+    let voters = *backend.voters.borrow();
+    backend.look(|view, heard| {
+        let fates = after_loss(view, heard, find_host(view, host)?, voters).into_iter();
+        let told = fates.filter(|(vm, _)| backend.scope.sees(view, *vm)).map(|(vm, fate)| {
+            let (host, text) = match fate {
+                Fate::StartsOn(host) => (view.host_name(host), "starts again within seconds".to_owned()),
+                Fate::Waits(why) => (String::new(), format!("waits for its host: {why}")),
+                Fate::LosesReplica => (
+                    visible::vm(view, heard, vm).host_name,
+                    "stays, and loses the replica of its disks".to_owned(),
+                ),
+            };
+            let vm = view.vm_name(vm);
+            api::VmFate { vm, host, text }
+        });
+        Ok(api::PredictHostLossResponse { vms: told.collect() })
     })
 }
 
@@ -165,6 +188,15 @@ impl HostService for Api {
     async fn get_host(&self, request: Request<GetHostRequest>) -> Result<Response<api::Host>, Status> {
         Ok(Response::new(
             get(&self.backend(&request)?, &request.get_ref().id).await?,
+        ))
+    }
+
+    async fn predict_host_loss(
+        &self,
+        request: Request<api::PredictHostLossRequest>,
+    ) -> Result<Response<api::PredictHostLossResponse>, Status> {
+        Ok(Response::new(
+            predict_loss(&self.backend(&request)?, &request.get_ref().id).await?,
         ))
     }
 

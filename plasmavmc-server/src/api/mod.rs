@@ -73,6 +73,8 @@ pub struct Member {
     pub images: Option<Images>,
     /// `None` on a witness.
     pub volumes: Option<PoolVolumes>,
+    /// `None` on a witness.
+    pub keepers: Option<crate::host_agent::Keepers>,
     pub commits: Arc<CommitLatency>,
     /// The keys of the cluster.
     pub keys: Arc<Keyring>,

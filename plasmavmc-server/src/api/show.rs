@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use plasmavmc_core::copies::{Known, told};
 use plasmavmc_core::liveness::FENCE;
 use plasmavmc_core::view::{ClusterView, Heard, HostView, Stored, VmView};
 use plasmavmc_core::visible::{self, HostState};
@@ -10,6 +11,8 @@ use plasmavmc_types::{
     AgentHealth, Decision, HostFacts, HostId, HostMode, HostName, Job, Network, NicNetwork, Operation, OperationId,
     OperationState, OperationStep, PoolName, PowerWanted, Task, VmId, VmRecord, VmState, VmStatus,
 };
+
+use crate::clock::time_text;
 
 /// A view, prepared for showing many of its VMs.
 pub struct Showing<'a> {
@@ -58,8 +61,23 @@ impl<'a> Showing<'a> {
             agent: agent_word(shown.agent).to_owned(),
             last_heard_ms: shown.last_heard_ms.unwrap_or(0),
             operation: operation.unwrap_or_default(),
+            replication: self.replication(record),
             ..with_status(with_record(record), status)
         }
+    }
+
+    fn replication(&self, record: &VmRecord) -> Option<api::Replication> {
+        let Some(known) = Known::of(self.view, record.id()) else {
+            return record.spec().is_replicated().then(|| api::Replication {
+                in_sync: Vec::new(),
+                summary: "not protected: it gets its replica at its next start".to_owned(),
+            });
+        };
+        let there = known.copies.value.copies.keys().filter(|host| known.is_there(**host));
+        Some(api::Replication {
+            in_sync: there.map(|host| self.view.host_name(*host)).collect(),
+            summary: told(&known, time_text),
+        })
     }
 }
 

@@ -212,6 +212,7 @@ impl Starter {
             node: joined.node.clone(),
             images: agent.as_ref().map(HostAgent::images),
             volumes: agent.as_ref().map(HostAgent::volumes),
+            keepers: agent.as_ref().map(HostAgent::keepers),
             consoles: agent.as_ref().map(HostAgent::consoles).unwrap_or_default(),
             installer: agent.as_ref().map(HostAgent::installer).unwrap_or_default(),
             commits: joined.commits,
@@ -225,7 +226,6 @@ impl Starter {
         });
         let routes = cluster_port(&place);
         let serving = serve_connections(joined.listener, accepts, routes, PEERS, joined.stop.clone());
-        let port = self.raft.spawn(serving);
         Ok(Running {
             place,
             leadership: joined.leadership,
@@ -234,7 +234,7 @@ impl Starter {
             rekeying,
             controller,
             node: joined.node,
-            port,
+            port: self.raft.spawn(serving),
             stop_controller,
             stop_cache,
             stop_port: joined.stop,
@@ -366,6 +366,8 @@ fn agent_config(config: &Config) -> AgentConfig {
         files: config.files.allow.clone(),
         images: config.files.images.clone(),
         guest_agent: Some(vms.guest_agent.clone()).filter(|program| program.is_file()),
+        storage_address: config.server.storage_address,
+        resync_mb: config.server.resync_mb,
         accelerator: vms.accel,
         capacity: CapacityRule {
             vcpus_per_cpu: vms.vcpus_per_cpu,

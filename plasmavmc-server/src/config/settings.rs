@@ -4,6 +4,8 @@
 //! under the heading `[vms]`, `run_dir` in that section of server.toml. A flag without such a heading cannot be set in
 //! the file.
 
+use std::net::IpAddr;
+use std::num::NonZeroU64;
 use std::path::PathBuf;
 
 use chainfire::transport::Address as Listen;
@@ -67,6 +69,14 @@ pub struct ServerSettings {
     /// Where the other servers reach this one [default: likewise]
     #[arg(long, value_name = "HOST:PORT")]
     pub cluster_advertise: Option<Address>,
+    /// The address of this host at which it receives the writes to replicas of disks, on ports that the kernel chooses
+    /// [default: that of --cluster-advertise]
+    #[arg(long, value_name = "ADDRESS")]
+    pub storage_address: Option<IpAddr>,
+    /// How many MiB per second this host sends at most for each disk whose replica it brings up to date [default: no
+    /// limit]
+    #[arg(long, value_name = "MIB")]
+    pub resync_mb: Option<NonZeroU64>,
     /// More names that clients call this server by: of a proxy, or in a domain of your own. It answers by address, by
     /// its host name and by names of private networks, such as pve1.lan; under any other name a web page could call it
     #[arg(long, value_name = "NAME", value_delimiter = ',')]

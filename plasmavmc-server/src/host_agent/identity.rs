@@ -85,12 +85,7 @@ impl Memory {
             return Ok(());
         }
         fs::create_dir_all(&self.directory)?;
-        let (path, unfinished) = (self.path(pool), self.directory.join(format!(".{}", Uuid::new_v4())));
-        let written = write_synced(&unfinished, id.to_string().as_bytes());
-        written.and_then(|()| fs::rename(&unfinished, path)).inspect_err(|_| {
-            // A leftover temporary file does no harm.
-            let _ = fs::remove_file(&unfinished);
-        })
+        replace_synced(&self.path(pool), id.to_string().as_bytes())
     }
 
     /// Checks that the directory of a pool is the expected one, and returns its id. A pool that was never used may have
@@ -122,6 +117,19 @@ impl Memory {
         self.learn(pool, id).map_err(failed(pool, &self.directory))?;
         Ok(id)
     }
+}
+
+/// Replaces a file durably, or not at all.
+pub fn replace_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let unfinished = path.with_file_name(format!(".{}", Uuid::new_v4()));
+    let written = write_synced(&unfinished, bytes).and_then(|()| fs::rename(&unfinished, path));
+    if written.is_err() {
+        // A leftover temporary file does no harm.
+        let _ = fs::remove_file(&unfinished);
+    }
+    written?;
+    path.parent()
+        .map_or(Ok(()), |directory| File::open(directory)?.sync_all())
 }
 
 fn read(directory: &Path) -> io::Result<Option<PoolId>> {

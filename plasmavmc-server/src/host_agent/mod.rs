@@ -11,6 +11,7 @@
 //!   storage              whether the storage of a VM answers
 //!   room                 the free space of the pools
 //!   volumes              the disks of a VM: created once, and removed with it
+//!   copies               replicated disks: the copies on this host, and the replicas of its VMs
 //!   uefi_vars, tpm       the boot entries of a guest, and its TPM, beside its first disk
 //!   pool_volumes         all volumes in the pools, also those that no VM has any more
 //!   images               the images that disks are made from
@@ -25,6 +26,7 @@
 
 mod claims;
 mod console;
+mod copies;
 pub mod facts;
 mod files;
 mod hardware;
@@ -51,6 +53,8 @@ mod vms;
 mod volumes;
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::num::NonZeroU64;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -67,6 +71,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 pub use console::{Attached, ConsoleError, ConsoleHub, Keyboard};
+pub use copies::Keepers;
 pub use facts::CapacityRule;
 pub use installer::Installer;
 pub use pools::Pool;
@@ -105,6 +110,10 @@ pub struct AgentConfig {
     pub guest_agent: Option<PathBuf>,
     /// Searched in `PATH` if absent.
     pub qemu_img: Option<PathBuf>,
+    /// Where replicas on this host are written to, if not at its address in the cluster.
+    pub storage_address: Option<IpAddr>,
+    /// The most MiB per second with which the replica of a disk is brought up to date.
+    pub resync_mb: Option<NonZeroU64>,
     pub capacity: CapacityRule,
     /// Number of QEMUs that may start at the same time; 0 means two per processor.
     pub launches: usize,
@@ -123,6 +132,8 @@ impl AgentConfig {
             guest_agent: None,
             accelerator: accel::Wanted::default(),
             qemu_img: None,
+            storage_address: None,
+            resync_mb: None,
             capacity: CapacityRule::default(),
             launches: 0,
         }
@@ -169,6 +180,7 @@ pub struct HostAgent {
     volumes: PoolVolumes,
     consoles: ConsoleHub,
     installer: Installer,
+    keepers: Keepers,
     rights: watch::Receiver<Rights>,
     port_warnings: watch::Sender<Vec<String>>,
     stop: CancellationToken,
@@ -186,6 +198,7 @@ impl HostAgent {
         let capacity = parts.config.capacity.own();
         let (rights, rights_seen) = watch::channel(Rights::default());
         let (provisioner, networking) = open_provisioner(&parts, &instance, &rights_seen, &stop).await?;
+        let keepers = start_keepers(&parts, &provisioner, &rights_seen, &stop);
         let AgentParts { host, kv, cache, .. } = parts;
         let (books, books_seen) = watch::channel(Books::default());
         let probes = Probes::new(host, instance.life.nonce, provisioner.pools());
@@ -216,6 +229,7 @@ impl HostAgent {
             books,
             consoles: consoles.clone(),
             installer: installer.clone(),
+            keepers: keepers.clone(),
             stop: stop.clone(),
         });
         let link = GuardLink {
@@ -239,6 +253,7 @@ impl HostAgent {
             volumes,
             consoles,
             installer,
+            keepers,
             rights: rights_seen,
             port_warnings: provisioner.networks.port_warnings(),
             stop,
@@ -254,6 +269,11 @@ impl HostAgent {
     /// Gives guests the plasmavmc-agent of this host.
     pub fn installer(&self) -> Installer {
         self.installer.clone()
+    }
+
+    /// Keep the copies of replicated disks on this host.
+    pub fn keepers(&self) -> Keepers {
+        self.keepers.clone()
     }
 
     /// The images in the pools of this host.
@@ -286,6 +306,23 @@ impl HostAgent {
         // Last, because a download from a silent publisher ends late.
         self.images.ended().await;
     }
+}
+
+fn start_keepers(
+    parts: &AgentParts,
+    provisioner: &Arc<Provisioner>,
+    rights: &watch::Receiver<Rights>,
+    stop: &CancellationToken,
+) -> Keepers {
+    Keepers::start(copies::Parts {
+        host: parts.host,
+        kv: Arc::clone(&parts.kv),
+        cache: parts.cache.clone(),
+        provisioner: Arc::clone(provisioner),
+        rights: rights.clone(),
+        tls: Arc::clone(&parts.tls),
+        stop: stop.clone(),
+    })
 }
 
 /// Opens what prepares VMs for their start. Also returns the task that keeps their networks.

@@ -149,6 +149,8 @@ pub enum StartError {
         from: String,
         why: &'static str,
     },
+    #[error("the copies of its disks: {0}")]
+    Copies(String),
     #[error("it cannot be claimed")]
     Claim(#[source] ClaimError),
     #[error("its disks cannot be made ready: {0}")]
@@ -173,7 +175,7 @@ impl StartError {
             Self::Card { source, .. } => matches!(source, NetError::Missing { .. } | NetError::NotPermitted { .. }),
             Self::Claim(error) => error.is_final(),
             Self::Pool(_) | Self::VolumeGone { .. } | Self::Image(_) | Self::Trial(_) => false,
-            Self::Silent(_) | Self::NotReady { .. } | Self::Networks(_) | Self::Copy(_) => false,
+            Self::Silent(_) | Self::NotReady { .. } | Self::Networks(_) | Self::Copy(_) | Self::Copies(_) => false,
             // QEMU may have opened its monitor briefly before it refused to start.
             Self::Machine(MachineError::EndedAtStart { said } | MachineError::Monitor { said, .. }) => is_refusal(said),
             Self::Machine(error) => matches!(error, MachineError::Refused(_) | MachineError::Invalid(_)),

@@ -22,12 +22,7 @@ impl Provisioner {
         let facts = self.facts(spec).await?;
         // Fails if a pool is not mounted, so that nothing is copied into an empty directory.
         let placed = self.place(start).await?;
-        for disk in spec.disks.iter().filter(|disk| disk.image.is_some()) {
-            if let Some(DiskLocation::Volume { pool, volume }) = disk.backing.first().map(|image| &image.location) {
-                self.images.provide(pool, volume).await?;
-            }
-        }
-        self.provide_isos(spec).await?;
+        self.provide_images(spec).await?;
         let is_new = |disk: &Disk| disk.own_volume().is_some_and(|volume| !made.contains(&volume));
         let is_kept = |disk: &Disk| is_new(disk) && disk.kept_from.is_some();
         for disk in spec.disks.iter().filter(|disk| is_kept(disk)) {
@@ -65,6 +60,16 @@ impl Provisioner {
         self.uefi_vars(start).await?;
         self.tpm_state(start).await?;
         Ok(())
+    }
+
+    /// Sees that the images of the cluster that the VM names are on this host.
+    pub(super) async fn provide_images(&self, spec: &VmSpec) -> Result<(), StartError> {
+        for disk in spec.disks.iter().filter(|disk| disk.image.is_some()) {
+            if let Some(DiskLocation::Volume { pool, volume }) = disk.backing.first().map(|image| &image.location) {
+                self.images.provide(pool, volume).await?;
+            }
+        }
+        self.provide_isos(spec).await
     }
 
     /// Sees that the discs in the VM's CD-ROM drives are on this host. Others are copied when a disk is made from them,

@@ -4,13 +4,14 @@
 //! - No session stays valid: the cluster waits for lost hosts until an operator confirms that they are off.
 //! - VMs that ran with a lease on this host get a new incarnation, since the lost members may have started them
 //!   elsewhere. VMs that are frozen here are restarted instead of thawed, as far as the locks of their disks allow.
+//! - No copies of replicated disks count as equal any more: their VM may have run since.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use plasmavmc_core::stored::Recovery;
 use plasmavmc_core::view::{ClusterView, VmView};
-use plasmavmc_types::{Decision, HostId, HostRecord, Session, SessionState};
+use plasmavmc_types::{Copies, Decision, HostId, HostRecord, Session, SessionState};
 
 use crate::store::{ClusterConfig, DecisionId, Entry, Key, TheCluster, row};
 
@@ -74,6 +75,13 @@ pub fn changes(view: &ClusterView, own: &HostRecord, now_ms: u64) -> Result<BTre
             changed.push(Entry::Placement(*id, next.ok_or(ChangesError::NoneLeft)?));
         }
     }
+    for (id, vm) in &view.vms {
+        let unclean = vm.copies.as_ref().map(|copies| Copies {
+            clean: false,
+            ..copies.value.clone()
+        });
+        changed.extend(unclean.map(|copies| Entry::Copies(*id, copies)));
+    }
     let id = DecisionId { at_ms: now_ms, salt: 0 };
     changed.push(Entry::Decision(id, decision(own, recovery, now_ms)));
     let written = changed.iter().map(|entry| (row(&entry.key()), entry.encode().into()));
@@ -133,7 +141,8 @@ mod tests {
         let (id, at) = (*id, vm.placement.as_ref().unwrap().value);
         // The sample VM was deleted.
         assert!(!was_leased(vm) && vm.status.as_ref().unwrap().value.leased);
-        known.vms.get_mut(&id).unwrap().record = None;
+        let vm = known.vms.get_mut(&id).unwrap();
+        (vm.record, vm.copies.as_mut().unwrap().value.clean) = (None, true);
         let own = known.hosts[&at.host].record.clone().unwrap().value;
 
         let changed = changes(&known, &own, 60_000_000_000_000).unwrap();
@@ -143,6 +152,7 @@ mod tests {
         let placed = again.vms[&id].placement.as_ref().unwrap().value;
         assert!(placed.incarnation > Incarnation::from_raw(u64::from(u32::MAX)));
         assert_eq!(placed.host, own.id());
+        assert!(!again.vms[&id].copies.as_ref().unwrap().value.clean);
         let session = |view: &ClusterView| view.hosts[&at.host].session.as_ref().map(|session| session.value.state);
         assert!(session(&known).is_some());
         assert_eq!(session(&again), Some(SessionState::Unconfirmed));
@@ -150,7 +160,7 @@ mod tests {
 
         // VMs of another host are not moved, since it is unknown what that host runs.
         let elsewhere = read(&changes(&known, &stranger("beta"), 1).unwrap()).unwrap();
-        assert!(elsewhere.vms.is_empty());
+        assert!(elsewhere.vms.values().all(|vm| vm.placement.is_none()));
         assert_eq!(elsewhere.host_named("beta"), Some(stranger("beta").id()));
         let error = changes(&known, &stranger(own.name().as_str()), 1).unwrap_err();
         assert!(matches!(error, ChangesError::NameTaken(_)));

@@ -71,6 +71,7 @@ const TABLE: &[(&str, Needs, &[&str])] = &[
         OPERATOR,
         &["ResetVm", "PauseVm", "ResumeVm", "Connect", "Console"],
     ),
+    ("plasmavmc.VmService", ADMIN, &["RecoverVm"]),
     (
         "plasmavmc.OperationService",
         VIEWER,
@@ -94,7 +95,11 @@ const TABLE: &[(&str, Needs, &[&str])] = &[
         &["ApplyEnvironment", "ForgetEnvironment"],
     ),
     ("plasmavmc.EventService", VIEWER, &["WatchEvents"]),
-    ("plasmavmc.HostService", VIEWER, &["ListHosts", "GetHost"]),
+    (
+        "plasmavmc.HostService",
+        VIEWER,
+        &["ListHosts", "GetHost", "PredictHostLoss"],
+    ),
     (
         "plasmavmc.HostService",
         ADMIN,

@@ -27,10 +27,9 @@ use plasmavmc_types::Disk;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
 
 pub use compare::{Digests, digests};
-pub use open::{Certified, Opened, Opening, StorageDaemon, close, opened};
+pub use open::{Opened, Opening, StorageDaemon, close, opened};
 
 /// How many files may be put aside for one disk.
 const MAX_ASIDE: u32 = 1000;
@@ -39,6 +38,8 @@ const MAX_ASIDE: u32 = 1000;
 pub enum ReplicaError {
     #[error(transparent)]
     Refused(#[from] Refused),
+    #[error(transparent)]
+    Image(#[from] ImageError),
     #[error("cannot {what} {}", path.display())]
     Io {
         what: &'static str,
@@ -49,8 +50,6 @@ pub enum ReplicaError {
     NotStarted { path: PathBuf, complaint: String },
     #[error("process {pid} still has {} open, {} s after it was killed: its storage may hang", path.display(), waited.as_secs())]
     NotDying { path: PathBuf, pid: i32, waited: Duration },
-    #[error("{} took longer than {} s", path.display(), waited.as_secs())]
-    TooSlow { path: PathBuf, waited: Duration },
 }
 
 impl ReplicaError {
@@ -74,20 +73,13 @@ pub async fn create(images: &QemuImg, disk: &Disk, placed: &Placed) -> Result<()
     }
 }
 
-/// Waits until everything that was written to a file is on the disk. Before a replica joins, this shortens the pause of
-/// the guest.
-pub async fn sync(path: &Path, within: Duration) -> Result<(), ReplicaError> {
-    let file = path.to_owned();
-    let synced = spawn_blocking(move || File::open(file)?.sync_all());
-    match timeout(within, synced).await {
-        Ok(synced) => synced
-            .unwrap_or_else(|stopped| Err(stopped.into()))
-            .map_err(ReplicaError::io("sync", path)),
-        Err(_) => Err(ReplicaError::TooSlow {
-            path: path.to_owned(),
-            waited: within,
-        }),
-    }
+/// Ends the programs of a replica, and makes it as large as the disk has become.
+pub async fn grow(images: &QemuImg, disk: &Disk, placed: &Placed) -> Result<(), ReplicaError> {
+    let field = format!("disks[{}]", disk.name);
+    let (path, _) = placed.resolve(&field, &disk.location)?;
+    close(path).await?;
+    images.resize(&field, path, disk.format, disk.size_mb).await?;
+    Ok(())
 }
 
 /// Gives a file another name beside its own, so that nothing overwrites it. Returns the new name.

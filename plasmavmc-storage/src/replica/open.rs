@@ -28,10 +28,12 @@ use crate::import::read_complaint;
 const PROGRAM: &str = "qemu-storage-daemon";
 /// On a busy host.
 const START: Duration = Duration::from_secs(20);
+const TERMINATE: Duration = Duration::from_secs(2);
 /// The kernel ends a process at once, unless its storage hangs.
 const KILL: Duration = Duration::from_secs(30);
-/// One for QEMU, and some for those who look whether the program answers.
-const CONNECTIONS: u32 = 8;
+/// One for QEMU, and one for each look whether the program answers. Strangers count too, before they have shown a key: a
+/// port scanner must not make a replica look silent.
+const CONNECTIONS: u32 = 256;
 
 /// How the programs run on this host.
 #[derive(Debug, Clone)]
@@ -58,17 +60,8 @@ pub struct Opening<'a> {
     pub name: &'a ReplicaName,
     /// Port 0: any that is free.
     pub address: SocketAddr,
-    /// `None`: anybody who can reach the address can read and write the disk.
-    pub certificates: Option<Certified<'a>>,
-}
-
-/// Encryption, and who may connect.
-#[derive(Debug, Clone, Copy)]
-pub struct Certified<'a> {
-    /// As [`plasmavmc_kvm::copies::write_certificates`] makes it.
-    pub directory: &'a Path,
-    /// The distinguished name in the certificate of the VM's host, such as `CN=host-1`.
-    pub peer: &'a str,
+    /// The directory with the [`plasmavmc_kvm::copies::ReplicaKey`]. Only a QEMU that has the key can connect.
+    pub keys: &'a Path,
 }
 
 /// A replica that a program has open.
@@ -88,7 +81,7 @@ impl StorageDaemon {
             placed,
             name,
             address,
-            certificates,
+            keys,
         } = opening;
         let (path, _) = placed.resolve(&format!("disks[{}]", disk.name), &disk.location)?;
         close(path).await?;
@@ -100,7 +93,7 @@ impl StorageDaemon {
             "name": name.export_of(&disk.name),
             "writable": true,
         });
-        let mut child = self.start(disk, placed, socket, &export, certificates, path).await?;
+        let mut child = self.start(disk, placed, socket, &export, Some(keys), path).await?;
         let greeted = timeout(START, greeting(address));
         let problem = tokio::select! {
             greeted = greeted => match greeted {
@@ -120,7 +113,7 @@ impl StorageDaemon {
         placed: &Placed,
         socket: OwnedFd,
         export: &Value,
-        certificates: Option<Certified<'_>>,
+        keys: Option<&Path>,
         path: &Path,
     ) -> Result<Child, ReplicaError> {
         let mut command = confined(&self.program, self.user, &[]).await;
@@ -128,29 +121,23 @@ impl StorageDaemon {
             command.arg("--blockdev").arg(node.to_string());
         }
         let mut server = json!({ "addr": { "type": "fd", "str": "0" }, "max-connections": CONNECTIONS });
-        if let Some(Certified { directory, peer }) = certificates {
-            let credentials = json!({
-                "qom-type": "tls-creds-x509",
-                "id": "certificates",
-                "dir": directory,
-                "endpoint": "server",
-                "verify-peer": true,
-            });
-            let allowed = json!({ "qom-type": "authz-simple", "id": "owner", "identity": peer });
-            for object in [credentials, allowed] {
-                command.arg("--object").arg(object.to_string());
-            }
-            server["tls-creds"] = "certificates".into();
-            server["tls-authz"] = "owner".into();
+        if let Some(keys) = keys {
+            let key = json!({ "qom-type": "tls-creds-psk", "id": "key", "dir": keys, "endpoint": "server" });
+            command.arg("--object").arg(key.to_string());
+            server["tls-creds"] = "key".into();
         }
         command.arg("--nbd-server").arg(server.to_string());
         command.arg("--export").arg(export.to_string());
         command
+            // So that people and scripts see which pool it belongs to.
+            .current_dir(path.parent().unwrap_or(path))
             .stdin(socket)
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
             // A signal from this server's terminal is not for it.
-            .process_group(0);
+            .process_group(0)
+            // One that only reads serves this server, and cannot be found by the next.
+            .kill_on_drop(disk.read_only);
         command
             .spawn()
             .map_err(ReplicaError::io("start the storage program for", path))
@@ -192,9 +179,13 @@ pub async fn close(path: &Path) -> Result<(), ReplicaError> {
     let found = processes().map_err(ReplicaError::io("look for programs that have open", path))?;
     for (opened, lifeline) in found.into_iter().filter(|(opened, _)| opened.path == path) {
         let pid = opened.pid;
-        lifeline
-            .kill()
-            .map_err(ReplicaError::io("end the program that has open", path))?;
+        let failed = |source| ReplicaError::io("end the program that has open", path)(source);
+        // It writes what it has cached first, so that not even writes without a flush are lost.
+        lifeline.terminate().map_err(failed)?;
+        if timeout(TERMINATE, lifeline.ended()).await.is_ok() {
+            continue;
+        }
+        lifeline.kill().map_err(failed)?;
         if timeout(KILL, lifeline.ended()).await.is_err() {
             return Err(ReplicaError::NotDying {
                 path: path.to_owned(),

@@ -1,6 +1,7 @@
 //! The specification of a VM: the part of its record that its owner decides.
 
 mod cloud_init;
+mod copies;
 mod disk;
 mod exposed;
 mod machine;
@@ -118,6 +119,9 @@ pub struct VmSpecFields {
     /// When VMs that depend on this one may start. `None`: once its guest agent has answered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready_when: Option<ReadyWhen>,
+    /// How many hosts have the disks that the VM writes to.
+    #[serde(default = "copies::one", skip_serializing_if = "copies::is_one")]
+    pub copies: u32,
 }
 
 fn default_priority() -> u8 {
@@ -165,6 +169,7 @@ impl VmSpecFields {
             exposed_ports: Vec::new(),
             allowed_ports: None,
             ready_when: None,
+            copies: copies::one(),
         }
     }
 }
@@ -221,12 +226,28 @@ impl VmSpec {
         checks.require_range("start_delay_s", fields.start_delay_s, 0..=MAX_START_DELAY_S);
         exposed::check(&fields.exposed_ports, &mut checks);
         ready::check(&fields, &mut checks);
+        copies::check(&fields, &mut checks);
         checks.finish(Self(fields))
     }
 
     /// The volumes that are created for this VM.
     pub fn own_volumes(&self) -> BTreeSet<Volume> {
         self.0.disks.iter().filter_map(Disk::own_volume).collect()
+    }
+
+    /// Whether another host is to have a replica of its disks.
+    pub fn is_replicated(&self) -> bool {
+        self.copies > 1 && self.written_disks().next().is_some()
+    }
+
+    /// The disks that the guest can change.
+    pub fn written_disks(&self) -> impl Iterator<Item = &Disk> {
+        self.0.disks.iter().filter(|disk| !disk.read_only)
+    }
+
+    /// The pools of the volumes that are created for this VM.
+    pub fn own_pools(&self) -> BTreeSet<PoolName> {
+        self.own_volumes().into_iter().map(|volume| volume.pool).collect()
     }
 
     /// The locations of all disks, their backing images, and the images in CD-ROM drives.

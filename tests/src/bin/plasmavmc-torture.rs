@@ -38,6 +38,8 @@ enum Command {
     Failpoints(Failpoints),
     /// Hosts that die, are cut off and return, at random. No VM may run twice, and all must run again.
     Ha(ha::torture::Options),
+    /// Guests with replicated disks, under faults of both copies. No acknowledged write may get lost.
+    Disks(ha::replicas::torture::Options),
     /// Killed servers and QEMUs: how soon the reported state is correct again.
     Comeback(comeback::Options),
     /// Hundreds of VMs in one private network on one host.
@@ -81,6 +83,9 @@ fn main() -> ExitCode {
         Command::Api(options) => block_on(race::run(&options)).and_then(|report| print(&report, report.is_success())),
         Command::Failpoints(options) => run_failpoints(&options),
         Command::Ha(options) => ha::torture::run(&options).and_then(|report| print(&report, report.is_success())),
+        Command::Disks(options) => {
+            ha::replicas::torture::run(&options).and_then(|report| print(&report, report.is_success()))
+        }
         Command::Comeback(options) => {
             block_on(comeback::run(&options)).and_then(|report| print(&report, report.is_success()))
         }

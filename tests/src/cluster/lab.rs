@@ -38,6 +38,13 @@ impl HostedCluster {
         Self::build_with(size, DiskPlan::Directory)
     }
 
+    /// The same, with hosts that know a [`Self::boot`] as a reboot of their own.
+    pub fn build_rebooting(size: usize) -> Result<Self> {
+        let cluster = Self::build(size)?;
+        cluster.lab.hosts().iter().try_for_each(|host| host.own_identity())?;
+        Ok(cluster)
+    }
+
     /// The same, with disks of this kind.
     pub fn build_with(size: usize, disk: DiskPlan) -> Result<Self> {
         Ok(Self {
@@ -96,7 +103,7 @@ impl HostedCluster {
     /// Runs code that connects to the hosts.
     pub fn run<T: Send, F: Future<Output = Result<T>>>(&self, work: impl FnOnce() -> F + Send) -> Result<T> {
         self.lab
-            .run_made(async || work().await.with_context(|| self.last_words()))
+            .run_made(async || work().await.with_context(|| self.last_words_of(15)))
     }
 
     /// Founds the cluster and waits until all hosts have joined.
@@ -179,6 +186,18 @@ impl HostedCluster {
     pub fn boots_anew(&self, host: usize) -> Result<()> {
         let file = self.lab[host].disk_from_outside().join(DIRECTORY).join("instance");
         std::fs::remove_file(&file).with_context(|| format!("removing {}", file.display()))
+    }
+
+    /// Turns a host on as after a real reboot, and starts its server.
+    pub fn boot(&self, host: usize) -> Result<()> {
+        self.lab[host].power_on()?;
+        self.lab[host].own_identity()?;
+        self.serve(host, &[])
+    }
+
+    /// The directory of a host's own pool, as the test sees it.
+    pub fn own_pool(&self, host: usize) -> PathBuf {
+        self.lab[host].disk_from_outside().join(DIRECTORY).join("pools/default")
     }
 
     /// Starts the server of a host. `how` contains the arguments of the first start.
@@ -346,10 +365,11 @@ impl HostedCluster {
         self.lab[host].processes().into_iter().filter(is_qemu).collect()
     }
 
-    fn last_words(&self) -> String {
+    /// The last lines of the log of each server.
+    pub fn last_words_of(&self, lines: usize) -> String {
         let servers = self.servers.lock();
         let words = |(host, server): (usize, &Option<Process>)| {
-            let said = server.as_ref().map_or(String::new(), |server| server.log_tail(15));
+            let said = server.as_ref().map_or(String::new(), |server| server.log_tail(lines));
             format!("--- {}\n{said}\n", name(host))
         };
         servers.iter().enumerate().map(words).collect()

@@ -27,6 +27,15 @@ mount -t sysfs sys /mnt && mount --rbind /sys/fs/cgroup /mnt/fs/cgroup && mount 
 mount -t proc proc /proc && echo \"$0\" >/proc/sys/kernel/hostname && echo \"$outside\"
 ";
 
+/// The serial number is where a Raspberry Pi has it.
+const IDENTITY: &str = "
+mount -t tmpfs firmware /sys/firmware
+mkdir -p /sys/firmware/devicetree/base
+echo \"$0\" >/sys/firmware/devicetree/base/serial-number
+cat /proc/sys/kernel/random/uuid >/sys/firmware/boot_id
+mount --bind /sys/firmware/boot_id /proc/sys/kernel/random/boot_id
+";
+
 /// A FUSE file system whose server never answers. It ends with this process, which holds its only descriptor.
 const HANG: &str = "
 exec 9<>/dev/fuse
@@ -154,6 +163,21 @@ impl Host {
             .args(["--", "mount", "-t", "tmpfs", "-o", "size=1m,mode=000", "gone"])
             .arg(directory);
         feed(mount, "mount", "mount", "")
+    }
+
+    /// Gives the host a new boot id and a serial number of its own, until its power is cut. Otherwise it has those of
+    /// this machine.
+    pub fn own_identity(&self) -> Result<(), LabError> {
+        let power = self.power.lock();
+        let Some(power) = power.as_ref() else {
+            return Err(LabError::NoPower { host: self.index });
+        };
+        let mut enter = Command::new("nsenter");
+        enter
+            .arg(format!("--target={}", power.init))
+            .args(["--mount", "--pid", "--", "sh", "-ec", IDENTITY])
+            .arg(format!("lab-4711-{}", self.index));
+        feed(enter, "mount", "mount", "")
     }
 
     /// Mounts storage that never answers over a directory, only on this host, until the returned value is dropped.

@@ -27,6 +27,7 @@ mod qemu_killed;
 mod race;
 mod ready;
 mod recover;
+mod replicas;
 mod rotate;
 mod screen;
 mod server_killed;

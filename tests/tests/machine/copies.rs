@@ -7,13 +7,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use plasmavmc_kvm::argv::{Medium, Placed, PlacedImage};
-use plasmavmc_kvm::copies::{CertificateFiles, Copies, Replica, ReplicaName, write_certificates};
+use plasmavmc_kvm::copies::{Copies, Replica, ReplicaKey, ReplicaName};
 use plasmavmc_kvm::image::QemuImg;
 use plasmavmc_kvm::machine::{Machine, launch};
-use plasmavmc_storage::replica::{self, Certified, Opening, StorageDaemon, digests, opened};
+use plasmavmc_storage::replica::{self, Opening, StorageDaemon, digests, opened};
 use plasmavmc_tests::vms::{Place, disk, has_booted, micro};
 use plasmavmc_types::{BackingImage, Disk, DiskFormat, DiskLocation, VmId};
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, KeyUsagePurpose};
 use rustix::process::{Pid, Signal, kill_process};
 use uuid::Uuid;
 
@@ -36,7 +35,7 @@ struct Scene {
     /// Where the other host has the files.
     there: Placed,
     daemon: StorageDaemon,
-    certificates: PathBuf,
+    keys: PathBuf,
     exports: u64,
 }
 
@@ -69,10 +68,7 @@ impl Scene {
         plan.placed.copies = true;
         let runtime = place.host().vms.join(plan.id.to_string());
         let machine = launch(place.host(), plan).await?;
-        let copies = Copies::connect(&runtime, &spec).await?;
-        let certificates = path("certificates");
-        make_certificates(&certificates)?;
-        copies.use_certificates(&certificates).await?;
+        let copies = Copies::connect(&runtime, &spec, None).await?;
         machine.cont().await?;
         has_booted(&machine).await?;
         for device in ["vda", "vdb"] {
@@ -89,7 +85,7 @@ impl Scene {
             disks,
             there,
             daemon: StorageDaemon::default(),
-            certificates,
+            keys: path("there"),
             exports: 0,
         })
     }
@@ -98,6 +94,8 @@ impl Scene {
     async fn open(&mut self) -> Result<Replica> {
         self.exports += 1;
         let name = ReplicaName::new(COPY, self.exports, "boot-1");
+        let key = ReplicaKey::generate();
+        key.write(&self.keys, None)?;
         let mut disks = BTreeMap::new();
         for disk in &self.disks {
             let opening = Opening {
@@ -105,31 +103,23 @@ impl Scene {
                 placed: &self.there,
                 name: &name,
                 address: "127.0.0.1:0".parse()?,
-                certificates: Some(Certified {
-                    directory: &self.certificates,
-                    peer: "CN=localhost",
-                }),
+                keys: &self.keys,
             };
             disks.insert(disk.name.clone(), self.daemon.open(opening).await?);
         }
-        let certified = Some("localhost".to_owned());
-        Ok(Replica { name, disks, certified })
+        Ok(Replica { name, disks, key })
     }
 
     /// Joins a replica that is attached, and checks that it has everything. Returns how long the guest stood still.
     async fn join(&self, replica: &Replica) -> Result<Duration> {
         self.copies.catch_up(&replica.name, None).await?;
-        for image in &self.there.images {
-            replica::sync(&image.path, SOON).await?;
-        }
-        let halted = self.copies.join(&replica.name, &[]).await?;
-        ensure!(halted.failure.is_none() && halted.executed, "{halted:?}");
-        let begun = Instant::now();
-        self.copies.flush(&halted.members).await?;
+        let (members, begun) = ([replica.name.clone()], Instant::now());
+        self.copies.join(&replica.name, &[]).await?;
+        let pause = begun.elapsed();
+        ensure!(self.copies.is_halted());
+        self.copies.flush(&members).await?;
         self.compare()?;
-        let compared = begun.elapsed();
-        let members = halted.members.clone();
-        let pause = self.copies.go_on(halted).await? - compared;
+        self.copies.go_on(&members).await?;
         self.copies.flush(&members).await?;
         Ok(pause)
     }
@@ -151,10 +141,12 @@ impl Scene {
     }
 
     async fn leave(&self, replica: &Replica) -> Result<Duration> {
-        let mut halted = self.copies.leave(std::slice::from_ref(&replica.name), &[]).await?;
-        // A pause that had to wait for the replica may have come first.
-        halted.executed = true;
-        Ok(self.copies.go_on(halted).await?)
+        let begun = Instant::now();
+        self.copies.leave(&[]).await?;
+        self.copies.go_on(&[]).await?;
+        let pause = begun.elapsed();
+        self.copies.forget(std::slice::from_ref(&replica.name)).await?;
+        Ok(pause)
     }
 
     /// The last record of each device that the guest was told to be on the disk.
@@ -224,7 +216,7 @@ impl Scene {
     async fn restart(self, replica: &Replica) -> Result<Self> {
         let spec = self.machine.state().borrow().spec.clone();
         self.copies.close().await;
-        let copies = Copies::connect(&self.runtime, &spec).await?;
+        let copies = Copies::connect(&self.runtime, &spec, None).await?;
         let old = ReplicaName::new(COPY, self.exports - 1, "boot-1");
         let found = copies.attached(&[old, replica.name.clone()]).await?;
         ensure!(found.is_whole && found.replicas == [replica.name.clone()], "{found:?}");
@@ -281,32 +273,6 @@ fn format_of(disk: &Disk) -> &'static str {
     }
 }
 
-/// One certificate for both hosts.
-fn make_certificates(directory: &Path) -> Result<()> {
-    std::fs::create_dir(directory)?;
-    let mut authority = CertificateParams::default();
-    authority.distinguished_name.push(DnType::CommonName, "authority");
-    authority.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    authority.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-    let authority = CertifiedIssuer::self_signed(authority, KeyPair::generate()?)?;
-    let key = KeyPair::generate()?;
-    let mut host = CertificateParams::new(["localhost".to_owned()])?;
-    host.distinguished_name = rcgen::DistinguishedName::new();
-    host.distinguished_name.push(DnType::CommonName, "localhost");
-    let host = host.signed_by(&key, &authority)?;
-    let write = |name: &str, text: String| -> Result<PathBuf> {
-        let path = directory.join(name);
-        std::fs::write(&path, text)?;
-        Ok(path)
-    };
-    let files = CertificateFiles {
-        authority: &write("authority", authority.pem())?,
-        certificate: &write("host", host.pem())?,
-        key: &write("key", key.serialize_pem())?,
-    };
-    Ok(write_certificates(files, directory, None)?)
-}
-
 #[test]
 fn every_acknowledged_write_is_on_the_replica_whatever_happens_to_it() {
     at_a_place(async |place| {
@@ -315,10 +281,10 @@ fn every_acknowledged_write_is_on_the_replica_whatever_happens_to_it() {
         scene.copies.track(COPY).await?;
         let mut replica = scene.open().await?;
         let stranger = Replica {
-            certified: None,
+            key: ReplicaKey::generate(),
             ..replica.clone()
         };
-        ensure!(scene.copies.attach(&stranger).await.is_err(), "it needs no certificate");
+        ensure!(scene.copies.attach(&stranger).await.is_err(), "any key is accepted");
         scene.copies.attach(&replica).await?;
         scene.copies.first_copy(&replica.name, None).await?;
         let first = scene.join(&replica).await?;
@@ -328,12 +294,12 @@ fn every_acknowledged_write_is_on_the_replica_whatever_happens_to_it() {
         );
         for fate in [Some(Signal::KILL), Some(Signal::STOP), None] {
             if let Some(signal) = fate {
+                let lost = scene.copies.until_lost(&replica.name, Duration::from_secs(1));
                 scene.signal_daemons(signal)?;
-                // So that writes fail, or wait and make QEMU itself wait for them.
-                tokio::time::sleep(Duration::from_millis(200)).await;
-                let machine = scene.machine.clone();
-                tokio::spawn(async move { machine.pause().await });
-                tokio::time::sleep(Duration::from_millis(200)).await;
+                // A flush makes QEMU itself wait for a silent replica.
+                let flushed = scene.copies.flush(std::slice::from_ref(&replica.name));
+                let (why, _) = tokio::join!(tokio::time::timeout(SOON, lost), flushed);
+                println!("{}", why?);
             }
             let left = scene.leave(&replica).await?;
             scene.writes().await?;

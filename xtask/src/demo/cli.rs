@@ -48,7 +48,13 @@ impl Cli {
             host: text("host"),
             agent: text("agent"),
             leased: vm["leased"] == true,
+            copies_in_sync: vm["replication"]["in_sync"].as_array().map_or(0, Vec::len),
         })
+    }
+
+    /// Runs a script in a guest, and returns its output.
+    pub fn in_guest(&self, vm: &str, script: &str) -> Result<String> {
+        self.0.call(&["guest", "exec", vm, "--", "sh", "-c", script])
     }
 }
 
@@ -61,6 +67,8 @@ pub struct Vm {
     pub agent: String,
     /// The VM starts on another host if its own host dies.
     pub leased: bool,
+    /// How many hosts have all data of its disk.
+    pub copies_in_sync: usize,
 }
 
 /// Protobuf's JSON format writes 64-bit numbers as strings.

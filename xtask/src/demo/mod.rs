@@ -24,6 +24,9 @@ use cli::{Cli, Vm};
 use server::Servers;
 
 const VM: &str = "demo";
+/// Scripts for the guest: it fills the beginning of its disk, and reads that.
+const WRITE: &str = "dd if=/dev/urandom of=/dev/vda bs=64k count=16 iflag=fullblock conv=fsync";
+const READ: &str = "dd if=/dev/vda bs=64k count=16 2>/dev/null | md5sum";
 const BOOTS_WITHIN: Duration = Duration::from_secs(180);
 const MOVED_WITHIN: Duration = Duration::from_secs(60);
 
@@ -88,29 +91,37 @@ fn play(checkout: &Checkout, servers: &mut Servers, interrupt: &Interrupt) -> Re
     let cli = servers.cli();
     println!("{}", cli.0.call(&["host", "list"])?);
 
-    println!("\n2. A VM is created: a small Linux.\n");
+    println!("\n2. A VM is created: a small Linux, with a copy of its disk on a second host.\n");
     let begun = Instant::now();
     create(checkout, &cli)?;
     tell(begun, "it is on, and boots");
     let vm = await_guest(&cli, interrupt)?;
     tell(begun, &format!("its guest answers; it runs on {}", vm.host));
+    cli.in_guest(VM, WRITE)?;
+    let written = cli.in_guest(VM, READ)?;
+    tell(begun, "the guest has written 1 MiB to its disk");
 
     println!(
         "\n3. Host {} loses its power: its server and the VM are gone at once.\n",
         vm.host
     );
-    host_dies(servers, interrupt, &vm)?;
+    let cut = host_dies(servers, interrupt, &vm)?;
+    let found = cli.in_guest(VM, READ)?;
+    ensure!(found == written, "the disk has {found}, and had {written}");
+    tell(cut, "it has read its disk: 0 bytes lost");
 
     println!("\n4. {} has power again.\n", vm.host);
     let started = servers.power_on(&vm.host)?;
     servers.await_alive(3)?;
     tell(started, "it is back in the cluster, and the VM stays where it is");
+    await_guest(&cli, interrupt)?;
+    tell(started, "two hosts have all data of the VM again");
     println!("\n{}\n", cli.0.call(&["vm", "list"])?);
     Ok(())
 }
 
 /// Simulates a power cut. The other hosts get no notification and have to detect it themselves.
-fn host_dies(servers: &mut Servers, interrupt: &Interrupt, vm: &Vm) -> Result<()> {
+fn host_dies(servers: &mut Servers, interrupt: &Interrupt, vm: &Vm) -> Result<Instant> {
     let (cli, lost) = (servers.cli(), &vm.host);
     let cut = servers.power_cut(lost)?;
     tell(cut, &format!("nothing runs on {lost} any more"));
@@ -129,10 +140,10 @@ fn host_dies(servers: &mut Servers, interrupt: &Interrupt, vm: &Vm) -> Result<()
         Ok(moved)
     })?;
     tell(cut, &format!("the VM is on again, on {}", moved.host));
-    let moved = await_guest(&cli, interrupt)?;
+    let moved = await_vm(&cli, interrupt, |_| true)?;
     tell(cut, "its guest has booted and answers");
     ensure!(moved.id == vm.id, "it is another VM: {moved:?} was {vm:?}");
-    Ok(())
+    Ok(cut)
 }
 
 /// Prints one line about the latest event.
@@ -152,6 +163,10 @@ fn create(checkout: &Checkout, cli: &Cli) -> Result<()> {
         "1",
         "--memory",
         "256M",
+        "--disk",
+        "pool=default,size=16M",
+        "--copies",
+        "2",
         "--kernel",
         &file("kernel"),
         "--initrd",
@@ -162,10 +177,18 @@ fn create(checkout: &Checkout, cli: &Cli) -> Result<()> {
     cli.0.call(&arguments).map(drop)
 }
 
+/// Waits until the guest answers, and would survive the loss of its host.
 fn await_guest(cli: &Cli, interrupt: &Interrupt) -> Result<Vm> {
+    await_vm(cli, interrupt, |vm| vm.leased && vm.copies_in_sync >= 2)
+}
+
+fn await_vm(cli: &Cli, interrupt: &Interrupt, is_wanted: impl Fn(&Vm) -> bool) -> Result<Vm> {
     interrupt.await_condition("the guest to answer", BOOTS_WITHIN, || {
         let vm = cli.vm(VM)?;
-        ensure!(vm.state == "running" && vm.agent == "responding" && vm.leased, "{vm:?}");
+        ensure!(
+            vm.state == "running" && vm.agent == "responding" && is_wanted(&vm),
+            "{vm:?}"
+        );
         Ok(vm)
     })
 }
@@ -182,7 +205,7 @@ fn invite(checkout: &Checkout, servers: &Servers) {
     println!("  plasmavmc vm start {VM}");
     println!("  plasmavmc vm explain {VM}             # what was decided, and why");
     println!("  plasmavmc events -f");
-    println!("  kill -9 $(pgrep -f \"qemu.*$(plasmavmc vm get {VM} -q)\")   # and look again");
+    println!("  kill -9 $(pgrep -f \"qemu-system.*$(plasmavmc vm get {VM} -q)\")   # and look again");
     if let Ok(grpcurl) = setup::grpcurl(checkout) {
         println!(
             "  {} -plaintext {} plasmavmc.VmService/ListVms",

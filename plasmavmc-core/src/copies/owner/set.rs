@@ -3,7 +3,7 @@
 //! Must never: keep a copy in the set that QEMU does not write to, or whose host has rebooted; let one enter before it
 //! was flushed.
 
-use plasmavmc_types::{BootId, Copy, CopyState, HostId};
+use plasmavmc_types::{BootId, CopiesEpoch, Copy, CopyState, HostId};
 
 use super::super::left;
 use super::{Action, Facts, Guest, Join, JoinStep, Qemu};
@@ -101,6 +101,11 @@ pub(super) fn bring_back(facts: &Facts<'_>, qemu: &Qemu) -> Next {
 fn begin(facts: &Facts<'_>, to: HostId, copy: &Copy) -> Option<Action> {
     let known = facts.known;
     let mut next = known.next()?;
+    // The cluster was recovered since, perhaps from a backup: this copy may have more than the record knows.
+    if copy.export < CopiesEpoch::floor(known.generation()) {
+        next.copies.get_mut(&to)?.state = CopyState::Spared;
+        return facts.commit(next);
+    }
     let boot = known.boot(to);
     // What was copied but not flushed is gone, and nobody knows what it was.
     let has_rebooted = copy.state == CopyState::Copying && copy.boot != boot;

@@ -34,8 +34,7 @@ pub(super) fn without_qemu(facts: &Facts<'_>) -> Option<Action> {
     may_read(facts)?;
     let mut next = known.next()?;
     (next.live, next.moving) = (false, None);
-    let write = known.give_to(facts.me, *facts.write(next))?;
-    Some(Action::Start(Box::new(write)))
+    Some(Action::Start(facts.write(next)))
 }
 
 /// After a clean end all copies in the set are equal and are added as they are. Then one commit says who has everything
@@ -56,7 +55,7 @@ pub(super) fn before_first_instruction(facts: &Facts<'_>, qemu: &Qemu) -> Option
     (next.live, next.clean, next.moving) = (true, false, None);
     for (host, copy) in &mut next.copies {
         if *host == facts.me {
-            copy.boot = Some(facts.boot);
+            (copy.boot, copy.export) = (Some(facts.boot), next.epoch);
         } else if copy.state != CopyState::In {
             // This QEMU has not noted what was written before it.
             copy.full = true;

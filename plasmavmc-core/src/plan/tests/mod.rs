@@ -7,6 +7,7 @@ use super::*;
 use crate::samples::{Cluster, NOW_MS, host_id, operation_id, vm_id};
 use crate::stored::{Entry, Key};
 
+mod copies;
 mod departure;
 mod disks;
 mod failover;

@@ -1,12 +1,12 @@
 //! Changes that a server began and did not finish, with a real QEMU.
 
 use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
 
 use plasmavmc_types::{DiskLocation, ShortName, VmName, VmSpec, VmSpecFields};
 use tempfile::TempDir;
 
 use super::*;
-use crate::file;
 
 const SIZE_BYTES: u64 = 1 << 20;
 
@@ -45,7 +45,7 @@ async fn start(disk: &Disk) -> (Qemu, Copies) {
     let spec = VmSpec::new(fields).unwrap();
     let begun = Instant::now();
     loop {
-        match Copies::connect(qemu.directory.path(), &spec).await {
+        match Copies::connect(qemu.directory.path(), &spec, None).await {
             Ok(copies) => return (qemu, copies),
             Err(error) => assert!(begun.elapsed() < DISK_COMMAND, "{error}"),
         }

@@ -188,6 +188,9 @@ pub(super) fn specified(
             if let Some(problem) = no_ha(view, voters, &spec) {
                 checks.refuse("ha", problem);
             }
+            if let Some(problem) = plasmavmc_core::copies::record::refusal(view, &spec) {
+                checks.refuse("copies", problem);
+            }
             Some(spec)
         }
         Err(invalid) => {

@@ -9,6 +9,7 @@
 //!   planned   what a creation or an update would do
 //!   update    changes its specification, under a generation
 //!   act       start, stop, delete and all other orders: admitted by core::lifecycle, one transaction
+//!   recover   continues a VM with an older replica of its disks
 //!   read      get, list, explain
 //!   watch     all VMs, then every change
 //! ```
@@ -21,6 +22,7 @@ mod limited;
 pub mod planned;
 mod reach;
 pub mod read;
+mod recover;
 pub(super) mod service;
 pub mod update;
 pub mod watch;

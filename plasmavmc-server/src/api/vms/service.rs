@@ -15,7 +15,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::act::{Order, act};
-use super::{clone, create, read, update, watch};
+use super::{clone, create, read, recover, update, watch};
 use crate::api::caller::Caller;
 use crate::api::requests::Asked;
 use crate::api::{Api, connect, console, telemetry};
@@ -158,6 +158,11 @@ impl VmService for Api {
             |_: &ResumeVmRequest| OperationKind::Resume,
             |_: &_| 0
         )
+    }
+
+    async fn recover_vm(&self, request: Request<api::RecoverVmRequest>) -> Result<Response<Vm>, Status> {
+        let vm = recover::recover(&*self.place()?, &self.backend(&request)?, request.into_inner()).await?;
+        Ok(Response::new(vm))
     }
 
     type WatchVmsStream = BoxStream<'static, Result<WatchVmsResponse, Status>>;

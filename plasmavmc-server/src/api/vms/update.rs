@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use plasmavmc_core::addresses::{refuse_change, with_addresses};
 use plasmavmc_core::code::Code;
+use plasmavmc_core::copies::record;
 use plasmavmc_core::lifecycle::Rejection;
 use plasmavmc_core::view::{ClusterView, Stored};
 use plasmavmc_proto::api;
@@ -71,6 +72,7 @@ fields!(
     exposed_ports,
     allowed_ports,
     ready_when,
+    copies,
 );
 
 pub async fn update(backend: &Backend, request: api::UpdateVmRequest, caller: Caller) -> Result<api::Vm, ApiError> {
@@ -199,7 +201,11 @@ pub(super) fn merged(
     let no_ha = asks_for_ha.then(|| no_ha(view, voters, &spec)).flatten();
     let no_ha = no_ha.map(|problem| ("ha".to_owned(), problem));
     let problems = unknown_names(view, &spec, Some(old)).into_iter();
-    match problems.chain(no_ha).next() {
+    let no_copies = record::refusal(view, &spec).map(|problem| ("copies".to_owned(), problem));
+    // A VM that needs disks with another content is refused for that, or created again.
+    let not_now = record::refuse_change(view, id, &spec).filter(|_| refuse_other_content(view, id, &spec).is_ok());
+    let not_now = not_now.map(|problem| ("disks".to_owned(), problem));
+    match problems.chain(no_ha).chain(no_copies).chain(not_now).next() {
         Some((field, problem)) => Err(ApiError::Field { field, problem }),
         None => Ok((record, spec)),
     }

@@ -163,8 +163,9 @@ impl Vms {
         entry.size = size_of(&start.spec);
         entry.starts_paused = start.spec.start_paused;
         let (provisioner, room) = (Arc::clone(&self.parts.provisioner), Arc::clone(&self.launches));
+        let keepers = self.parts.keepers.clone();
         self.spawn(async move {
-            let result = work::start(provisioner, room, start).await;
+            let result = work::start(provisioner, keepers, room, start).await;
             News::Launched { vm, number, result }
         });
     }

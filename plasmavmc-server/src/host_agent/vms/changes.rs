@@ -16,7 +16,7 @@ impl Vms {
         let mut is_about_vms = false;
         for change in batch {
             match &change.key {
-                Key::VmRecord(vm) | Key::Placement(vm) | Key::Status(vm) => {
+                Key::VmRecord(vm) | Key::Placement(vm) | Key::Status(vm) | Key::Copies(vm) => {
                     self.dirty.insert(*vm);
                     is_about_vms = true;
                     if let Some(record) = last_of(change) {
@@ -33,6 +33,8 @@ impl Vms {
                     }
                 }
                 Key::Session(host) if *host == self.parts.host => self.mark_all(),
+                // The copies on that host may have been lost, or can be brought back.
+                Key::Session(_) => self.dirty.extend(self.parts.keepers.vms()),
                 // The records of other hosts matter too: whether VMs are leased depends on which hosts could run them.
                 Key::HostRecord(_) => self.mark_all(),
                 Key::Heartbeat(_) if opens_other_things(change) => self.mark_all(),
@@ -75,6 +77,7 @@ impl Vms {
         });
         self.dirty.extend(placed);
         self.dirty.extend(self.entries.keys());
+        self.dirty.extend(self.parts.keepers.vms());
     }
 }
 

@@ -13,6 +13,7 @@ use uuid::Uuid;
 use super::guest::GuestSeen;
 use super::observe::observe;
 use super::ready::Ready;
+use crate::host_agent::copies::Presence;
 use crate::host_agent::storage::{Place, Storage};
 
 /// A machine on this host, or what is known of one that ended while no server was running.
@@ -165,6 +166,14 @@ impl Entry {
     /// Whether nothing of the VM is on this host, so that the stored state is complete.
     pub fn is_idle(&self) -> bool {
         self.holding.is_none() && self.left_alone.is_none() && self.under_way.is_none() && self.writing.is_none()
+    }
+
+    pub fn presence(&self) -> Presence {
+        match self.holding.as_ref().and_then(|holding| holding.machine.clone()) {
+            Some(machine) => Presence::Present(machine),
+            None if self.left_alone.is_some() => Presence::Unknown,
+            None => Presence::Absent,
+        }
     }
 
     /// The machine of an attempt.

@@ -44,6 +44,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::console::ConsoleHub;
+use super::copies::{Keepers, Presence};
 use super::installer::Installer;
 use super::prepare::Provisioner;
 use super::room::follow as follow_room;
@@ -81,6 +82,7 @@ pub struct Parts {
     pub books: watch::Sender<Books>,
     pub consoles: ConsoleHub,
     pub installer: Installer,
+    pub keepers: Keepers,
     pub stop: CancellationToken,
 }
 
@@ -158,6 +160,7 @@ impl Vms {
             () = self.take_over_and_catch_up() => true,
         };
         if is_ready {
+            self.parts.keepers.end_leftovers();
             self.keep(&mut told).await;
         }
         self.close(told).await;
@@ -220,7 +223,10 @@ impl Vms {
         let now = Instant::now();
         let mut ids = Vec::new();
         for vm in std::mem::take(&mut self.dirty) {
-            let rests_until = self.entries.get(&vm).and_then(|entry| entry.rests_until);
+            let known = self.entries.get(&vm);
+            let presence = || known.map_or(Presence::Absent, entry::Entry::presence);
+            self.parts.keepers.note(vm, presence);
+            let rests_until = known.and_then(|entry| entry.rests_until);
             match rests_until.filter(|until| *until > now) {
                 Some(until) => self.look_at(vm, until),
                 None => ids.push(vm),
@@ -344,6 +350,7 @@ impl Vms {
         let usage = usage_of(self.entries.values());
         let mut warnings = self.short_pools();
         warnings.extend(self.strangers.iter().cloned());
+        warnings.extend(self.parts.keepers.warnings());
         for (vm, entry) in &self.entries {
             if let Some(why) = &entry.left_alone {
                 warnings.push(format!("something of VM {vm} runs here and is left alone: {why}"));
@@ -368,6 +375,7 @@ impl Vms {
         drop(told);
         self.parts.consoles.clear();
         self.tasks.close();
+        self.parts.keepers.ended().await;
         if tokio::time::timeout(CLOSE_WITHIN, self.tasks.wait()).await.is_err() {
             tracing::warn!("some work on VMs does not end");
         }

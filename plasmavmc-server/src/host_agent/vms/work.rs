@@ -24,6 +24,7 @@ use super::observe::end_of;
 use crate::chain::chain;
 use crate::failpoint;
 use crate::host_agent::claims::ClaimError;
+use crate::host_agent::copies::Keepers;
 use crate::host_agent::networks::NetworkError;
 use crate::host_agent::prepare::{Provisioner, Start, StartError};
 use crate::host_agent::storage;
@@ -112,9 +113,16 @@ pub struct Failed {
 }
 
 /// Starts the QEMU of a VM. Its guest does not execute yet.
-pub async fn start(provisioner: Arc<Provisioner>, room: Arc<Semaphore>, start: Start) -> Result<Machine, Failed> {
+pub async fn start(
+    provisioner: Arc<Provisioner>,
+    keepers: Keepers,
+    room: Arc<Semaphore>,
+    start: Start,
+) -> Result<Machine, Failed> {
     let started = async {
-        let (_room, plan) = in_turn(&provisioner, &room, &start, provisioner.plan(&start)).await?;
+        let is_replicated = keepers.before_start(&start).await?;
+        let (_room, mut plan) = in_turn(&provisioner, &room, &start, provisioner.plan(&start)).await?;
+        plan.placed.copies = is_replicated;
         let launched = failpoint::LAUNCH.around(launch(&provisioner.kvm, plan)).await;
         launched.map_err(StartError::from)
     };
@@ -175,7 +183,10 @@ async fn failed(provisioner: &Provisioner, start: &Start, error: StartError) -> 
 }
 
 pub(super) fn kind_of(error: &StartError) -> LaunchFailureKind {
-    if matches!(error, StartError::Pool(_) | StartError::VolumeGone { .. }) {
+    if matches!(
+        error,
+        StartError::Pool(_) | StartError::VolumeGone { .. } | StartError::Copies(_)
+    ) {
         return LaunchFailureKind::NoDisks;
     }
     let is_locked = match error {

@@ -442,6 +442,7 @@ pub fn one_of_each() -> Vec<Entry> {
         Entry::Placement(vm, placement),
         Entry::Status(vm, status()),
         Entry::Copies(vm, copies()),
+        Entry::PoolStamps(host, [(PoolName::new("default").unwrap(), 17)].into()),
         Entry::Name(VmName::new("web-1").unwrap(), vm),
         Entry::Number(VmNumber::new(101).unwrap(), vm),
         network().into(),

@@ -103,6 +103,7 @@ impl SpecReader<'_> {
             cloud_init: spec.cloud_init.and_then(|cloud_init| self.cloud_init(cloud_init)),
             protected: spec.protected,
             tpm: spec.tpm,
+            copies: spec.copies.max(1),
             exposed_ports: self.each("exposed_ports", spec.exposed_ports, Self::exposed_port),
             allowed_ports: self.allowed_ports(&spec.allowed_ports),
             ready_when: self.ready_when(spec.ready_when.unwrap_or_default()),

@@ -273,11 +273,11 @@ impl World {
             here.is_up && (is_in(at) || is_owner)
         });
         let file = self.hosts[at].file.map(|file| file.id);
-        let has_files = file.is_some() && file == self.copy_of(at).map(|copy| copy.id);
+        let files = file.filter(|_| self.copy_of(at).is_some());
         if may_run {
             return;
         }
-        let Ok(mut write) = accept(&known, host(at), has_files) else {
+        let Ok(mut write) = accept(&known, host(at), files) else {
             return;
         };
         if self.breaks(Break::SpareIgnored)

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_core::copies::owner::{self, Action, Guest, HandOver, Join, JoinStep, Replica};
 use plasmavmc_core::copies::{COLD_START_AFTER_MS, Known};
-use plasmavmc_core::stored::Entry;
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_types::{Copies, CopiesEpoch, CopyState, HostId, Incarnation};
 
@@ -351,11 +350,8 @@ impl World {
         match action {
             Action::Commit(write) => self.commit(at, known, *write),
             Action::Start(write) => {
-                let placed = write.puts.iter().find_map(|entry| match entry {
-                    Entry::Placement(_, placement) => Some(placement.incarnation),
-                    _ => None,
-                });
-                self.send(at, known, *write, placed.map(Then::Start));
+                let then = Then::Start(known.placement.value.incarnation);
+                self.send(at, known, *write, Some(then));
             }
             Action::Copy {
                 commit,

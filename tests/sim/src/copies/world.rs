@@ -538,7 +538,10 @@ pub fn host(at: usize) -> HostId {
 
 fn new_record() -> VmRecord {
     let made = VmName::new("vm").and_then(|name| {
-        let spec = VmSpec::new(VmSpecFields::new(name, 1, 64))?;
+        let spec = VmSpec::new(VmSpecFields {
+            copies: 2,
+            ..VmSpecFields::new(name, 1, 64)
+        })?;
         VmRecord::create(vm(), VmNumber::new(1)?, spec)
     });
     made.unwrap_or_else(|error| unreachable!("the smallest VM is valid: {error}"))

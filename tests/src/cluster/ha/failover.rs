@@ -10,9 +10,10 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
-use plasmavmc_proto::api::{CreateVmRequest, ExplainVmRequest, HaPolicy, Vm, vm::State};
+use plasmavmc_proto::api::{CreateVmRequest, DiskFormat, ExplainVmRequest, HaPolicy, Vm, vm::State};
 use serde_json::{Value, json};
 
+use super::replicas::{journaling, until_protected};
 use super::writers::Writers;
 use super::{Sampler, leader, leased_on, movable, until_elsewhere};
 use crate::cluster::{Client, HostedCluster, micro, until};
@@ -34,6 +35,9 @@ pub struct Options {
     /// Number of clients that constantly change large VMs, as fast as they can
     #[arg(long, default_value_t = 0)]
     pub writers: usize,
+    /// The guests have a disk with two copies, and write to it
+    #[arg(long)]
+    pub replicated: bool,
 }
 
 pub type Figures = BTreeMap<&'static str, Value>;
@@ -62,7 +66,7 @@ pub fn run(options: &Options) -> Result<Figures> {
         let mut leaders = Vec::new();
         for trial in 0..trials {
             for (is_leader, kind, found) in [(false, "follower", &mut followers), (true, "leader", &mut leaders)] {
-                let seen = one(&cluster, is_leader, trial)
+                let seen = one(&cluster, is_leader, trial, options.replicated)
                     .await
                     .with_context(|| format!("{kind}, trial {trial}"))?;
                 eprintln!(
@@ -94,13 +98,17 @@ fn guest(name: &str) -> Result<CreateVmRequest> {
 }
 
 /// Cuts the power of a host whose VM has a guest with an agent.
-async fn one(cluster: &HostedCluster, is_leader: bool, trial: usize) -> Result<Trial> {
+async fn one(cluster: &HostedCluster, is_leader: bool, trial: usize, replicated: bool) -> Result<Trial> {
     let leads = leader(cluster, 0).await?;
     let victim = (0..HOSTS).find(|host| (*host == leads) == is_leader).context("one")?;
     let asked = (0..HOSTS)
         .find(|host| *host != victim && *host != leads)
         .context("another")?;
-    let vm = leased_on(cluster, victim, guest(&format!("trial-{trial}-{is_leader}"))?).await?;
+    let name = format!("trial-{trial}-{is_leader}");
+    let vm = match replicated {
+        true => protected_on(cluster, victim, journaling(&name, DiskFormat::Qcow2)?).await?,
+        false => leased_on(cluster, victim, guest(&name)?).await?,
+    };
     let client = cluster.client(asked)?;
     client
         .until_vm(&vm.id, "its agent to answer", PATIENCE, |vm| vm.agent == "responding")
@@ -123,6 +131,14 @@ async fn one(cluster: &HostedCluster, is_leader: bool, trial: usize) -> Result<T
         executing,
         ready,
     })
+}
+
+async fn protected_on(cluster: &HostedCluster, host: usize, mut request: CreateVmRequest) -> Result<Vm> {
+    request.affinity.get_or_insert_default().prefer_hosts = vec![cluster.name(host)];
+    let client = cluster.client(host)?;
+    let vm = until_protected(&client, &client.running(request).await?.id).await?;
+    ensure!(vm.host == cluster.name(host), "{vm:?}");
+    Ok(vm)
 }
 
 async fn bring_back(cluster: &HostedCluster, victim: usize, asked: usize) -> Result<()> {

@@ -1,0 +1,95 @@
+//! How a VM gets a record of its copies, and how it goes back to plain disks.
+//!
+//! Must never: remove the record while another host has files that it names.
+
+use plasmavmc_types::{BootId, Copies, CopiesEpoch, Copy, CopyState, Disk, HostId, VmId, VmSpec};
+
+use super::Known;
+use crate::stored::{Entry, Key};
+use crate::transaction::Transaction;
+use crate::view::ClusterView;
+
+/// The first record of a VM that is about to start on this host, and the id of its only copy. `None`: the VM is not
+/// placed here, or has a record.
+pub fn create(view: &ClusterView, vm: VmId, me: HostId, boot: BootId) -> Option<(CopiesEpoch, Transaction)> {
+    let known = view.vms.get(&vm).filter(|known| known.copies.is_none())?;
+    let placement = known.placement.as_ref().filter(|at| at.value.host == me)?;
+    // Higher than every number of an earlier record, whose files may still lie somewhere.
+    let floor = CopiesEpoch::FIRST.next_in(view.settings().recovery.generation)?;
+    let id = CopiesEpoch::from_raw(floor.get().checked_add(view.revision)?);
+    let copies = Copies {
+        epoch: id,
+        live: false,
+        clean: false,
+        moving: None,
+        copies: [(me, Copy::whole(id, boot, id))].into(),
+    };
+    // With the status, so that it cannot arrive late, beside a QEMU of the next attempt.
+    let write = Transaction::new()
+        .expect_seen(Key::VmRecord(vm), known.record.as_ref())
+        .expect_seen(Key::Status(vm), known.status.as_ref())
+        .expect(Key::Placement(vm), placement.revision)
+        .create(Entry::Copies(vm, copies));
+    Some((id, write))
+}
+
+/// Removes the record of a VM that is to have one copy, once no other host has files. The owner's QEMU must have no
+/// replica any more.
+pub fn remove(known: &Known<'_>) -> Option<Transaction> {
+    let is_in_the_way = |(host, copy): (&HostId, &Copy)| match *host == known.owner() {
+        true => copy.state != CopyState::In,
+        false => copy.boot.is_some(),
+    };
+    if known.wanted() > 1 || known.copies.value.copies.iter().any(is_in_the_way) {
+        return None;
+    }
+    let write = Transaction::new()
+        .expect(Key::Copies(known.vm), known.copies.revision)
+        .expect(Key::Placement(known.vm), known.placement.revision);
+    Some(write.delete(Key::Copies(known.vm)))
+}
+
+/// Why the disks of this specification cannot be replicated in this cluster.
+pub fn refusal(view: &ClusterView, spec: &VmSpec) -> Option<String> {
+    let heartbeats = || view.hosts.values().filter_map(|host| host.heartbeat.as_ref());
+    let pools = spec.own_pools().into_iter().filter(|_| spec.is_replicated());
+    let mut shared =
+        pools.filter(|pool| heartbeats().any(|heartbeat| heartbeat.value.facts.shared_pools.contains(pool)));
+    let pool = shared.next()?;
+    Some(format!(
+        "is {}, but hosts share pool {pool}: its VMs fail over with one copy",
+        spec.copies
+    ))
+}
+
+/// Why the disks of a VM cannot change to those of this specification now: both copies would have to change at once.
+pub fn refuse_change(view: &ClusterView, vm: VmId, new: &VmSpec) -> Option<String> {
+    let known = view.vms.get(&vm)?;
+    let old = known.record.as_ref()?.value.spec();
+    // A replica grows when it is opened.
+    let is_kept = |disk: &Disk| {
+        let changed = new.disks.iter().find(|other| other.name == disk.name);
+        changed.is_some_and(|changed| {
+            Disk {
+                size_mb: disk.size_mb,
+                ..changed.clone().limited_as(disk)
+            } == *disk
+        })
+    };
+    if old.written_disks().all(is_kept) && old.written_disks().count() == new.written_disks().count() {
+        return None;
+    }
+    let name = &old.name;
+    if old.is_replicated() && known.status.is_some() {
+        return Some(format!(
+            "can only grow while they are replicated: first 'plasmavmc vm update {name} --copies 1', then this change, \
+             then '--copies 2' and a restart"
+        ));
+    }
+    let known = Known::of(view, vm)?;
+    let others = known.copies.value.copies.keys().filter(|host| **host != known.owner());
+    let waits_for = view.host_name(others.copied().next().unwrap_or(known.owner()));
+    Some(format!(
+        "cannot change until host {waits_for} has removed the replica: try again in a moment, or when this host is back"
+    ))
+}

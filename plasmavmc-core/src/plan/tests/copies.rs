@@ -1,0 +1,141 @@
+//! VMs with replicated disks.
+
+use plasmavmc_types::{Copies, Copy, CopyState, Disk, DiskLocation, HaPolicy, PoolName, ShortName};
+
+use super::failover::{fenced, leased};
+use super::*;
+use crate::copies::{COLD_START_AFTER_MS, record};
+use crate::ha::leasing;
+use crate::protection::{Fate, after_loss, unprotected};
+
+/// VM 1 has just been started on the first of three hosts, and has no replica yet.
+fn alone() -> Cluster {
+    let pool = PoolName::new("default").unwrap();
+    let name = ShortName::new("root").unwrap();
+    let location = DiskLocation::Volume {
+        pool: pool.clone(),
+        volume: name.clone(),
+    };
+    let hosts = (1..=3).fold(Cluster::of_hosts(0), |cluster, host| {
+        cluster.with_host(host, |fields| fields.facts.pools = vec![pool.clone()])
+    });
+    let cluster = hosts.with_vm_of(1, |fields| {
+        fields.copies = 2;
+        fields.disks = vec![Disk::new(name, location, 8)];
+    });
+    let mut cluster = leased(cluster.placed(1, 1), 1);
+    let boot = cluster.view.hosts[&host_id(1)].session.as_ref().unwrap().value.boot_id;
+    let (_, write) = record::create(&cluster.view, vm_id(1), host_id(1), boot).unwrap();
+    let revision = cluster.view.revision + 1;
+    assert!(write.apply_to(&mut cluster.view, revision));
+    copies(&mut cluster).live = true;
+    cluster
+}
+
+fn copies(cluster: &mut Cluster) -> &mut Copies {
+    let vm = cluster.view.vms.get_mut(&vm_id(1)).unwrap();
+    &mut vm.copies.as_mut().unwrap().value
+}
+
+/// The third host has a copy, too. Placement alone would prefer the second one.
+fn with_replica(state: CopyState) -> Cluster {
+    let mut cluster = alone();
+    let boot = Some(cluster.view.hosts[&host_id(3)].session.as_ref().unwrap().value.boot_id);
+    let all = &mut copies(&mut cluster).copies;
+    all.insert(
+        host_id(3),
+        Copy {
+            state,
+            boot,
+            ..all[&host_id(1)]
+        },
+    );
+    cluster
+}
+
+/// The host that this plan gives the VM to.
+fn moved_to(cluster: &Cluster) -> Option<HostId> {
+    let mut planned = after(cluster, &plan_of(cluster));
+    let host = planned.view.vms[&vm_id(1)].placement.as_ref().unwrap().value.host;
+    assert_eq!(copies(&mut planned).live, host == host_id(1));
+    Some(host).filter(|host| *host != host_id(1))
+}
+
+fn hosts_after_plan(cluster: &Cluster) -> Vec<HostId> {
+    let mut planned = after(cluster, &plan_of(cluster));
+    copies(&mut planned).copies.keys().copied().collect()
+}
+
+#[test]
+fn a_vm_moves_only_to_a_host_that_has_all_of_its_data() {
+    assert_eq!(moved_to(&with_replica(CopyState::In)), None);
+    assert_eq!(moved_to(&fenced(with_replica(CopyState::In), 1)), Some(host_id(3)));
+    for state in [CopyState::Out, CopyState::Copying, CopyState::Spared] {
+        assert_eq!(moved_to(&fenced(with_replica(state), 1)), None, "{state:?}");
+    }
+}
+
+#[test]
+fn a_vm_that_was_not_leased_may_still_run_on_its_fenced_host() {
+    let unleased = with_replica(CopyState::In).says(1, ObservedState::Running);
+    assert!(!unleased.view.vms[&vm_id(1)].is_leased());
+    assert_eq!(moved_to(&fenced(unleased, 1)), None);
+}
+
+#[test]
+fn a_host_that_has_rebooted_gives_way_to_one_that_has_not() {
+    let stays = |record: &VmRecord| {
+        let spec = record.spec().edit(|fields| fields.ha = HaPolicy::Off).unwrap();
+        record.with_spec(spec).unwrap()
+    };
+    let cluster = with_replica(CopyState::In).change(1, stays);
+    assert_eq!(moved_to(&cluster.clone().booted(1)), Some(host_id(3)));
+    assert_eq!(moved_to(&cluster.booted(1).booted(3)), None);
+}
+
+#[test]
+fn a_vm_that_can_run_nowhere_after_a_reboot_says_why() {
+    let cluster = with_replica(CopyState::In).mode(3, HostMode::Draining).booted(1);
+    let decisions = after(&cluster, &plan_of(&cluster)).view.decisions;
+    let says = |text: &str| text.contains("may have lost writes") && text.contains("h3: ");
+    assert!(
+        decisions.values().any(|decision| says(&decision.value.text)),
+        "{decisions:?}"
+    );
+}
+
+#[test]
+fn a_replica_that_has_rebooted_waits_some_minutes_for_a_better_copy() {
+    let cluster = fenced(with_replica(CopyState::In).booted(3), 1);
+    assert_eq!(moved_to(&cluster.clone().silent(1, COLD_START_AFTER_MS - 1)), None);
+    assert_eq!(moved_to(&cluster.silent(1, COLD_START_AFTER_MS)), Some(host_id(3)));
+}
+
+#[test]
+fn a_replica_is_added_and_replaced_if_its_host_is_drained_removed_or_away_for_long() {
+    let hosts = |numbers: &[u32]| numbers.iter().map(|number| host_id(*number)).collect::<Vec<_>>();
+    assert_eq!(hosts_after_plan(&alone()), hosts(&[1, 2]));
+    let away = |ms| fenced(with_replica(CopyState::Out), 3).silent(3, ms);
+    assert_eq!(hosts_after_plan(&away(60_000)), hosts(&[1, 3]));
+    assert_eq!(hosts_after_plan(&away(600_000)), hosts(&[1, 2, 3]));
+    let drained = with_replica(CopyState::In).mode(3, HostMode::Draining);
+    assert_eq!(hosts_after_plan(&drained), hosts(&[1, 2, 3]));
+    assert_eq!(hosts_after_plan(&away(0).without_host(3)), hosts(&[1]));
+}
+
+#[test]
+fn a_vm_counts_as_protected_only_with_a_replica_in_sync() {
+    let fate = |cluster: &Cluster, lost| after_loss(&cluster.view, &cluster.heard, host_id(lost), 3);
+    let protected = with_replica(CopyState::In);
+    assert_eq!(fate(&protected, 1), [(vm_id(1), Fate::StartsOn(host_id(3)))]);
+    assert_eq!(fate(&protected, 2), []);
+    assert_eq!(fate(&protected, 3), [(vm_id(1), Fate::LosesReplica)]);
+    assert_eq!(unprotected(&protected.view, 3), []);
+    for (state, is_leased) in [(CopyState::Copying, true), (CopyState::Out, false)] {
+        let cluster = with_replica(state);
+        let record = &cluster.view.vms[&vm_id(1)].record.as_ref().unwrap().value;
+        assert_eq!(leasing(&cluster.view, host_id(1), record, 3).is_leased(), is_leased);
+        assert!(matches!(fate(&cluster, 1)[..], [(_, Fate::Waits(_))]));
+        assert_eq!(unprotected(&cluster.view, 3).len(), 1);
+    }
+}

@@ -1,0 +1,57 @@
+//! The key with which one QEMU and the programs of one replica know each other, and encrypt what they send.
+//!
+//! It is a pre-shared key of TLS. A certificate of the cluster would give a guest that breaks out of its QEMU the rights
+//! of a host; this key gives it nothing but its own disks.
+
+use std::fmt::{self, Write as _};
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{OpenOptionsExt, fchown};
+use std::path::Path;
+
+/// QEMU's names for the files, and for the only user.
+const KEYS: &str = "keys.psk";
+const PARAMETERS: &str = "dh-params.pem";
+const USER: &str = "qemu";
+/// The group of RFC 7919. Without one, a server spends half a second to make its own.
+const GROUP: &str = include_str!("ffdhe2048.pem");
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct ReplicaKey(pub [u8; 32]);
+
+impl fmt::Debug for ReplicaKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ReplicaKey")
+    }
+}
+
+impl ReplicaKey {
+    pub fn generate() -> Self {
+        Self(rand::random())
+    }
+
+    /// Writes it into a directory, as the programs of QEMU's read it. `owner`: the user and group that they run as, if
+    /// they are not our own. Nobody else can read it.
+    pub fn write(&self, directory: &Path, owner: Option<(u32, u32)>) -> io::Result<()> {
+        let mut line = format!("{USER}:");
+        for byte in self.0 {
+            let _ = write!(line, "{byte:02x}");
+        }
+        line.push('\n');
+        for (name, text) in [(KEYS, line.as_str()), (PARAMETERS, GROUP)] {
+            let mut file = create(&directory.join(name))?;
+            file.write_all(text.as_bytes())?;
+            if let Some((user, group)) = owner {
+                fchown(&file, Some(user), Some(group))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Replaces a file without following a link, which QEMU may have put there.
+pub(super) fn create(path: &Path) -> io::Result<File> {
+    // If something stays, the next call fails.
+    let _ = fs::remove_file(path);
+    File::options().write(true).create_new(true).mode(0o600).open(path)
+}

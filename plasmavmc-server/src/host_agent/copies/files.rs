@@ -1,0 +1,255 @@
+//! The files of this host's copy of a VM's disks, and the programs that write them for another host.
+//!
+//! ```text
+//!   <pool>/<volume>.<vm id>        the same names as on the VM's host
+//!   <pool>/.copy.<vm id>/id        in the first of the pools: which copy of which host these files are
+//!   <pool>/.copy.<vm id>/keys.psk  the key of the current export
+//! ```
+//! Must never: touch files that another host uses under the same path.
+
+use std::fs;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use plasmavmc_kvm::argv::Placed;
+use plasmavmc_kvm::copies::ReplicaName;
+use plasmavmc_proto::node::OpenReplicaResponse;
+use plasmavmc_storage::replica::{self, Opening, StorageDaemon};
+use plasmavmc_types::{CopiesEpoch, HostId, PoolName, VmId, VmSpec, Volume};
+use serde::{Deserialize, Serialize};
+
+use super::{KeeperError, Open, Parts, on_disk};
+use crate::host_agent::identity::{PoolError, replace_synced};
+use crate::host_agent::images::CopyError;
+use crate::host_agent::prepare::StartError;
+use crate::host_agent::storage;
+
+const ID: &str = "id";
+/// The id of files that are no whole copy of this host. No copy has it.
+pub(super) const FOREIGN: CopiesEpoch = CopiesEpoch::from_raw(0);
+/// A message has 1 MiB of them.
+const DIGESTS_AT_ONCE: usize = 32 * 1024;
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Identity {
+    host: HostId,
+    copy: CopiesEpoch,
+}
+
+/// Where the copy is, or would be.
+#[derive(Debug, Clone)]
+pub(super) struct Files {
+    parts: Arc<Parts>,
+    spec: VmSpec,
+    placed: Placed,
+    paths: Vec<PathBuf>,
+    /// The pool of `notes`.
+    pool: PoolName,
+    notes: PathBuf,
+}
+
+impl Files {
+    /// Fails unless all pools of the VM are mounted.
+    pub async fn find(parts: &Arc<Parts>, vm: VmId, spec: VmSpec) -> Result<Self, KeeperError> {
+        let provisioner = &parts.provisioner;
+        let places = storage::below(&spec, provisioner.pools());
+        provisioner.storage.answers(&places).await.map_err(StartError::from)?;
+        let parts = Arc::clone(parts);
+        on_disk(move || {
+            let pools = parts.provisioner.pools();
+            pools.check(&spec)?;
+            let own = spec.own_pools();
+            if let Some((shared, _)) = pools.shared().find(|(pool, _)| own.contains(*pool)) {
+                return Err(KeeperError::SamePool(shared.clone()));
+            }
+            let volumes = spec.own_volumes();
+            let path = |volume: &Volume| Ok(pools.mounted(&volume.pool)?.join(volume.file_name(vm)));
+            let pool = own.first().ok_or_else(|| io::Error::other("the VM has no disk"))?;
+            Ok(Self {
+                paths: volumes.iter().map(path).collect::<Result<_, PoolError>>()?,
+                placed: Placed {
+                    images: pools.place(vm, &spec, &volumes),
+                    ..Placed::default()
+                },
+                notes: pools.mounted(pool)?.join(format!(".copy.{vm}")),
+                pool: pool.clone(),
+                spec,
+                parts,
+            })
+        })
+        .await
+    }
+
+    async fn on_disk<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self) -> Result<T, KeeperError> + Send + 'static,
+    ) -> Result<T, KeeperError> {
+        let files = self.clone();
+        on_disk(move || work(&files)).await
+    }
+
+    /// The id of the copy whose files are in place. `others` are the other hosts that have a copy.
+    pub async fn copy(&self, others: Vec<HostId>) -> Result<Option<CopiesEpoch>, KeeperError> {
+        self.on_disk(move |files| {
+            let found = files.paths.iter().map(|path| path.try_exists());
+            let found = found.collect::<io::Result<Vec<bool>>>()?;
+            let identity: Option<Identity> = match fs::read(files.notes.join(ID)) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+                read => serde_json::from_slice(&read?).ok(),
+            };
+            match identity {
+                Some(identity) if others.contains(&identity.host) => Err(KeeperError::SamePool(files.pool.clone())),
+                Some(identity) if identity.host == files.parts.host && !found.contains(&false) => {
+                    Ok(Some(identity.copy))
+                }
+                _ => Ok(found.contains(&true).then_some(FOREIGN)),
+            }
+        })
+        .await
+    }
+
+    /// Notes that the files in place are this copy.
+    pub async fn name(&self, copy: CopiesEpoch) -> Result<(), KeeperError> {
+        self.on_disk(move |files| {
+            fs::create_dir_all(&files.notes)?;
+            let host = files.parts.host;
+            let identity = serde_json::to_vec(&Identity { host, copy }).map_err(io::Error::from)?;
+            replace_synced(&files.notes.join(ID), &identity)?;
+            files.sync_directories()
+        })
+        .await
+    }
+
+    fn sync_directories(&self) -> Result<(), KeeperError> {
+        for pool in self.spec.own_pools() {
+            fs::File::open(self.parts.provisioner.pools().mounted(&pool)?)?.sync_all()?;
+        }
+        Ok(())
+    }
+
+    /// From now on, the files are no copy.
+    pub async fn forget_name(&self) -> Result<(), KeeperError> {
+        self.on_disk(|files| Ok(unless_gone(fs::remove_dir_all(&files.notes))?))
+            .await
+    }
+
+    /// Creates the files of a copy, empty. The images that the VM needs are brought here first: when it has to start
+    /// here, the host that has them may be dead.
+    pub async fn create(&self, copy: CopiesEpoch, request: &Open) -> Result<(), KeeperError> {
+        let provisioner = &self.parts.provisioner;
+        loop {
+            // Each call waits for some seconds.
+            match provisioner.provide_images(&self.spec).await {
+                Err(StartError::Copy(CopyError::UnderWay { .. })) => {}
+                provided => break provided?,
+            }
+        }
+        for disk in &request.disks(&self.spec) {
+            let created = replica::create(&provisioner.qemu_img, disk, &self.placed).await;
+            if let Err(error) = created {
+                // Otherwise the empty files would be put aside at each try.
+                self.delete().await?;
+                return Err(StartError::from(error).into());
+            }
+        }
+        self.name(copy).await
+    }
+
+    pub async fn put_aside(&self) -> Result<(), KeeperError> {
+        for path in &self.paths {
+            if tokio::fs::try_exists(path).await? {
+                let aside = replica::put_aside(path).await?;
+                tracing::warn!(file = %aside.display(), "a disk may have data that its VM no longer has, and is kept aside");
+            }
+        }
+        self.forget_name().await
+    }
+
+    pub async fn delete(&self) -> Result<(), KeeperError> {
+        self.on_disk(|files| {
+            files
+                .paths
+                .iter()
+                .try_for_each(|path| unless_gone(fs::remove_file(path)))?;
+            files.sync_directories()
+        })
+        .await?;
+        self.forget_name().await
+    }
+
+    /// Opens the files at this address of the host, and answers the request.
+    pub async fn open(&self, request: &Open, name: &ReplicaName, address: IpAddr) -> Result<(), KeeperError> {
+        let user = self.parts.user();
+        let daemon = StorageDaemon {
+            user,
+            ..StorageDaemon::default()
+        };
+        let gone = || KeeperError::Peer("the VM's host no longer waits for the replica".to_owned());
+        let answer = async |message| request.answers.send(Ok(message)).await.map_err(|_| gone());
+        let disks = request.disks(&self.spec);
+        for disk in &disks {
+            replica::grow(&self.parts.provisioner.qemu_img, disk, &self.placed).await?;
+        }
+        for disk in disks.iter().filter(|_| request.compare) {
+            let digests = tokio::select! {
+                digests = daemon.digests(disk, &self.placed) => digests?,
+                () = request.answers.closed() => return Err(gone()),
+            };
+            for parts in digests.parts.chunks(DIGESTS_AT_ONCE) {
+                let message = OpenReplicaResponse {
+                    disk: disk.name.to_string(),
+                    digests: parts.concat(),
+                    ..OpenReplicaResponse::default()
+                };
+                answer(message).await?;
+            }
+        }
+        let key = request.key;
+        self.on_disk(move |files| Ok(key.write(&files.notes, user)?)).await?;
+        let mut last = OpenReplicaResponse::default();
+        for disk in &disks {
+            let opening = Opening {
+                disk,
+                placed: &self.placed,
+                name,
+                address: SocketAddr::new(address, 0),
+                keys: &self.notes,
+            };
+            let address = daemon.open(opening).await?;
+            last.addresses.insert(disk.name.to_string(), address.to_string());
+        }
+        answer(last).await
+    }
+}
+
+fn unless_gone(removed: io::Result<()>) -> io::Result<()> {
+    match removed {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}
+
+/// The files of replicas in the pools of this host that a program has open: their VM, and the number of the export.
+pub(super) async fn exports(parts: &Parts) -> Result<Vec<(VmId, CopiesEpoch, PathBuf)>, KeeperError> {
+    let opened = on_disk(|| Ok(replica::opened()?)).await?;
+    let ours = opened.into_iter().filter_map(|opened| {
+        let mut pools = parts.provisioner.pools().places();
+        let (pool, _) = pools.find(|(_, place)| opened.path.parent() == Some(&place.directory))?;
+        let (_, vm) = Volume::of_file(pool, opened.path.file_name()?.to_str()?)?;
+        let number = ReplicaName::export_in(&opened.export).unwrap_or_default();
+        Some((vm, CopiesEpoch::from_raw(number), opened.path))
+    });
+    Ok(ours.collect())
+}
+
+/// Ends the programs of these VMs, and waits until nothing writes to their files any more.
+pub(super) async fn close_all(parts: &Parts, is_meant: impl Fn(VmId) -> bool) -> Result<(), KeeperError> {
+    for (vm, _, path) in exports(parts).await? {
+        if is_meant(vm) {
+            replica::close(&path).await?;
+        }
+    }
+    Ok(())
+}

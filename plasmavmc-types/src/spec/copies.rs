@@ -1,0 +1,36 @@
+//! Which VMs can have replicas of their disks.
+
+use super::{DiskBus, DiskCache, VmSpecFields};
+use crate::invalid::Checks;
+
+const MAX_COPIES: u32 = 2;
+
+pub(super) fn one() -> u32 {
+    1
+}
+
+pub(super) fn is_one(copies: &u32) -> bool {
+    *copies == 1
+}
+
+pub(super) fn check(fields: &VmSpecFields, checks: &mut Checks) {
+    checks.require_range("copies", fields.copies, 1..=MAX_COPIES);
+    if fields.copies <= 1 {
+        return;
+    }
+    checks.require(!fields.tpm, "tpm", || {
+        "is set, but the state of a TPM is not replicated: use one copy, in a shared pool".to_owned()
+    });
+    for (index, disk) in fields.disks.iter().enumerate().filter(|(_, disk)| !disk.read_only) {
+        let field = |name: &str| format!("disks[{index}].{name}");
+        checks.require(disk.own_volume().is_some(), field("location"), || {
+            "is a file of one host, but only volumes in pools are replicated".to_owned()
+        });
+        checks.require(disk.bus == DiskBus::VirtioBlk, field("bus"), || {
+            "must be virtio_blk for a VM with two copies".to_owned()
+        });
+        checks.require(disk.cache != DiskCache::Unsafe, field("cache"), || {
+            "is unsafe, which never flushes: a VM with two copies needs another mode".to_owned()
+        });
+    }
+}

@@ -1,0 +1,202 @@
+//! Faults that aim at the two copies of one VM. Each is injected, held for a while, and repaired.
+
+use std::ops::Range;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use plasmavmc_proto::api::Vm;
+use rand::RngExt;
+use rustix::process::Signal;
+use serde::Serialize;
+
+use super::super::strikes::{Fault as HostFault, Striker};
+use super::super::{leader, signal};
+use super::{daemons, file_of, hosts_of};
+
+const SERVER: &str = "plasmavmc-server";
+
+/// What can happen to a VM with a replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Fault {
+    OwnerPowerCut,
+    ReplicaPowerCut,
+    BothPowerCut,
+    /// The host that has just taken over loses its power, too.
+    PowerCutInTakeover,
+    QemuKilled,
+    DaemonKilled,
+    DaemonStopped,
+    /// Between the two hosts only: both still reach the store.
+    LinkCut,
+    LinkOneWay,
+    OwnerCutOff,
+    ReplicaWriteErrors,
+    OwnerWriteErrors,
+    /// The replica is lost, and one of these follows while it leaves or joins again.
+    ServerKilledInJoin,
+    DaemonKilledInJoin,
+    LeaderKilledInJoin,
+    PowerCutInJoin,
+    StopAndStart,
+    /// One of the faults of `torture ha` that cut no power.
+    OfAnyHost,
+}
+
+impl Fault {
+    pub const ALL: [Self; 18] = [
+        Self::OwnerPowerCut,
+        Self::ReplicaPowerCut,
+        Self::BothPowerCut,
+        Self::PowerCutInTakeover,
+        Self::QemuKilled,
+        Self::DaemonKilled,
+        Self::DaemonStopped,
+        Self::LinkCut,
+        Self::LinkOneWay,
+        Self::OwnerCutOff,
+        Self::ReplicaWriteErrors,
+        Self::OwnerWriteErrors,
+        Self::ServerKilledInJoin,
+        Self::DaemonKilledInJoin,
+        Self::LeaderKilledInJoin,
+        Self::PowerCutInJoin,
+        Self::StopAndStart,
+        Self::OfAnyHost,
+    ];
+
+    /// Whether only the replica fails, so that the guest must go on after a pause.
+    pub fn is_of_replica(self) -> bool {
+        matches!(
+            self,
+            Self::ReplicaPowerCut | Self::DaemonKilled | Self::DaemonStopped | Self::ReplicaWriteErrors
+        )
+    }
+}
+
+const OF_ANY_HOST: [HostFault; 9] = [
+    HostFault::Blink,
+    HostFault::CutLeader,
+    HostFault::CutOneWay,
+    HostFault::SwitchOff,
+    HostFault::LeaderKilled,
+    HostFault::ServerRestarted,
+    HostFault::ServerStopped,
+    HostFault::GuardKilled,
+    HostFault::ServerAndGuardKilled,
+];
+
+/// A file to which every write fails, also through descriptors that are open.
+struct Immutable(PathBuf);
+
+impl Immutable {
+    fn make(file: PathBuf) -> Result<Self> {
+        let made = Command::new("chattr").arg("+i").arg(&file).output()?;
+        ensure!(made.status.success(), "{made:?}");
+        Ok(Self(file))
+    }
+}
+
+impl Drop for Immutable {
+    fn drop(&mut self) {
+        // The removal of the lab reports a file that stays.
+        let _ = Command::new("chattr").arg("-i").arg(&self.0).output();
+    }
+}
+
+impl Striker<'_> {
+    /// A random time is the purpose here: there is no condition to wait for.
+    async fn hold_for(&mut self, ms: Range<u64>) {
+        tokio::time::sleep(Duration::from_millis(self.random.random_range(ms))).await;
+    }
+
+    async fn reboot(&mut self, hosts: &[usize], off_ms: Range<u64>) -> Result<()> {
+        for host in hosts {
+            self.cluster.lab()[*host].power_cut()?;
+        }
+        self.hold_for(off_ms).await;
+        hosts.iter().try_for_each(|host| self.cluster.boot(*host))
+    }
+
+    fn signal_daemons(&self, host: usize, with: Signal) -> Result<()> {
+        daemons(self.cluster, host)
+            .into_iter()
+            .try_for_each(|pid| signal(pid, with))
+    }
+
+    /// Strikes a protected VM. Afterwards all hosts are on and serve.
+    pub async fn strike_copies(&mut self, fault: Fault, vm: &Vm) -> Result<()> {
+        let (cluster, lab) = (self.cluster, self.cluster.lab());
+        let (owner, replica) = hosts_of(cluster, vm)?;
+        match fault {
+            Fault::OwnerPowerCut => self.reboot(&[owner], 0..10_000).await?,
+            Fault::ReplicaPowerCut => self.reboot(&[replica], 0..8000).await?,
+            Fault::BothPowerCut => self.reboot(&[replica, owner], 0..2000).await?,
+            Fault::PowerCutInTakeover => {
+                self.reboot(&[owner], 5500..7000).await?;
+                self.reboot(&[replica], 0..2000).await?;
+            }
+            Fault::QemuKilled => cluster
+                .qemus(owner)
+                .into_iter()
+                .try_for_each(|pid| signal(pid, Signal::KILL))?,
+            Fault::DaemonKilled => self.signal_daemons(replica, Signal::KILL)?,
+            Fault::DaemonStopped => {
+                self.signal_daemons(replica, Signal::STOP)?;
+                self.hold_for(500..6000).await;
+                self.signal_daemons(replica, Signal::CONT)?;
+            }
+            Fault::LinkCut | Fault::LinkOneWay | Fault::OwnerCutOff => {
+                let others: Vec<usize> = (0..lab.hosts().len()).filter(|host| *host != owner).collect();
+                match fault {
+                    Fault::OwnerCutOff => lab.partition(&[&[owner], &others])?,
+                    Fault::LinkCut => lab.partition(&[&[owner], &[replica]])?,
+                    _ if self.random.random_bool(0.5) => lab.cut_one_way(owner, replica)?,
+                    _ => lab.cut_one_way(replica, owner)?,
+                }
+                self.hold_for(500..10_000).await;
+                lab.heal()?;
+            }
+            Fault::ReplicaWriteErrors | Fault::OwnerWriteErrors => {
+                let host = if fault == Fault::OwnerWriteErrors {
+                    owner
+                } else {
+                    replica
+                };
+                let _immutable = Immutable::make(file_of(cluster, host, vm))?;
+                self.hold_for(500..4000).await;
+            }
+            Fault::StopAndStart => {
+                let client = cluster.client(owner)?;
+                client.stop(&vm.id, false).await?;
+                client.start(&vm.id).await?;
+            }
+            Fault::OfAnyHost => {
+                let fault = OF_ANY_HOST[self.random.random_range(0..OF_ANY_HOST.len())];
+                self.strike(fault).await?;
+            }
+            Fault::ServerKilledInJoin
+            | Fault::DaemonKilledInJoin
+            | Fault::LeaderKilledInJoin
+            | Fault::PowerCutInJoin => {
+                self.strike_join(fault, owner, replica).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn strike_join(&mut self, fault: Fault, owner: usize, replica: usize) -> Result<()> {
+        let leads = leader(self.cluster, owner).await?;
+        let either = if self.random.random_bool(0.7) { owner } else { replica };
+        self.signal_daemons(replica, Signal::KILL)?;
+        self.hold_for(50..500).await;
+        match fault {
+            Fault::ServerKilledInJoin => self.kill(either, &[SERVER], Duration::ZERO).await,
+            Fault::LeaderKilledInJoin => self.kill(leads, &[SERVER], Duration::from_secs(2)).await,
+            Fault::PowerCutInJoin => self.reboot(&[either], 0..8000).await,
+            _ => self.signal_daemons(replica, Signal::KILL),
+        }
+    }
+}

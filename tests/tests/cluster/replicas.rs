@@ -1,0 +1,277 @@
+//! Hosts with plain disks, usually two and a witness. A VM has a copy of its disk on two of them.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use plasmavmc_proto::api::{CreateVmRequest, DiskFormat, HaPolicy, Host, Vm, vm::State};
+use plasmavmc_tests::cluster::ha::replicas::{
+    Journal, PROTECTED_WITHIN, compare, daemons, file_of, hosts_of, in_sync, is_protected, journaling, until_protected,
+};
+use plasmavmc_tests::cluster::ha::{Sampler, signal, until_elsewhere};
+use plasmavmc_tests::cluster::{Client, HostedCluster, bare, measured, pool_disk, until};
+use rustix::process::Signal;
+
+const WITNESS: usize = 2;
+
+fn with_a_witness(test: impl AsyncFnOnce(&HostedCluster, Client) -> Result<()> + Send) {
+    with_three(&["--witness"], test);
+}
+
+/// The last host joins with these arguments.
+fn with_three(last: &[&str], test: impl AsyncFnOnce(&HostedCluster, Client) -> Result<()> + Send) {
+    let cluster = HostedCluster::build_rebooting(3).unwrap();
+    let sampler = Sampler::start(cluster.lab().directory());
+    let outcome = cluster.run(async || {
+        cluster.form_with(last).await?;
+        test(&cluster, cluster.client(WITNESS)?).await
+    });
+    if let Err(error) = outcome {
+        panic!("{error:?}");
+    }
+    assert_eq!(sampler.doubles(), []);
+}
+
+/// Runs the CLI on a host that is on. Returns whether it has succeeded, and its output.
+async fn typed(cluster: &HostedCluster, host: usize, line: &str) -> Result<(bool, String)> {
+    let words: Vec<&str> = line.split_whitespace().collect();
+    cluster
+        .runs(host, &cluster.programs().cli, &words, PROTECTED_WITHIN)
+        .await
+}
+
+/// Waits until the guest is protected, and checks that both copies are equal and have all of its writes.
+async fn nothing_is_lost(cluster: &HostedCluster, client: &Client, id: &str, journal: &Journal) -> Result<Vm> {
+    let (vm, compared) = until("both copies to be read", PROTECTED_WITHIN, async || {
+        journal.writes().await?;
+        let vm = until_protected(client, id).await?;
+        let compared = compare(cluster, client, &vm, journal).await?;
+        compared
+            .map(|compared| (vm, compared))
+            .ok_or(anyhow::anyhow!("the replica has left"))
+    })
+    .await?;
+    let said = journal.writes().await?;
+    ensure!(compared.are_equal && compared.lost == 0, "{compared:?}");
+    ensure!(said.lost == 0 && said.faults.is_empty(), "{said:?}");
+    Ok(vm)
+}
+
+#[test]
+fn a_host_dies_and_its_vm_goes_on_with_every_write_on_the_other_one() {
+    with_a_witness(async |cluster, client| {
+        let id = client.running(journaling("db", DiskFormat::Qcow2)?).await?.id;
+        let journal = Journal::of(cluster, &id);
+        let first = nothing_is_lost(cluster, &client, &id, &journal).await?;
+        let (owner, replica) = hosts_of(cluster, &first)?;
+
+        // The replica fails. The guest goes on in the same process, and the replica catches up.
+        daemons(cluster, replica)
+            .into_iter()
+            .try_for_each(|pid| signal(pid, Signal::KILL))?;
+        let again = nothing_is_lost(cluster, &client, &id, &journal).await?;
+        ensure!(again.pid == first.pid, "{again:?}");
+
+        // After a shutdown the copies are known to be equal, and the VM is protected from its first instruction.
+        client.stop(&id, false).await?;
+        client.start(&id).await?;
+        let vm = nothing_is_lost(cluster, &client, &id, &journal).await?;
+
+        let cut = Instant::now();
+        cluster.lab()[owner].power_cut()?;
+        let moved = until_elsewhere(cluster, WITNESS, &vm, PROTECTED_WITHIN).await?;
+        measured("a VM with a replica runs elsewhere", cut);
+        let said = journal.writes().await?;
+        ensure!(said.lost == 0 && said.boots == 3, "{said:?}");
+        let (_, shown) = typed(cluster, replica, "vm get db").await?;
+        let alone = format!(
+            "not protected: only {} has all data; {}'s copy is of 2",
+            moved.host, vm.host
+        );
+        ensure!(shown.contains(&alone), "{shown}");
+
+        cluster.boot(owner)?;
+        let back = nothing_is_lost(cluster, &client, &id, &journal).await?;
+        ensure!(back.pid == moved.pid, "{back:?}");
+
+        client.delete(&id, true).await?;
+        for host in [owner, replica] {
+            ensure!(files_of(cluster, host, &vm)?.is_empty() && daemons(cluster, host).is_empty());
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn the_replica_leaves_a_drained_host_while_the_guest_writes() {
+    with_three(&[], async |cluster, client| {
+        let id = client.running(journaling("db", DiskFormat::Raw)?).await?.id;
+        let journal = Journal::of(cluster, &id);
+        let first = nothing_is_lost(cluster, &client, &id, &journal).await?;
+        let (owner, replica) = hosts_of(cluster, &first)?;
+        let (is_done, said) = typed(cluster, owner, &format!("host drain {}", cluster.name(replica))).await?;
+        ensure!(is_done, "{said}");
+        until("the old replica to be deleted", PROTECTED_WITHIN, async || {
+            let files = files_of(cluster, replica, &first)?;
+            ensure!(files.is_empty(), "{files:?}");
+            Ok(())
+        })
+        .await?;
+        let moved = nothing_is_lost(cluster, &client, &id, &journal).await?;
+        ensure!(
+            moved.pid == first.pid && hosts_of(cluster, &moved)?.1 != replica,
+            "{moved:?}"
+        );
+        Ok(())
+    });
+}
+
+/// The names in a host's pool that belong to a VM.
+fn files_of(cluster: &HostedCluster, host: usize, vm: &Vm) -> Result<Vec<String>> {
+    let entries = std::fs::read_dir(cluster.own_pool(host))?.flatten();
+    let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
+    Ok(names.filter(|name| name.contains(&vm.id)).collect())
+}
+
+fn without_guest() -> CreateVmRequest {
+    let mut request = bare("db");
+    request.disks = vec![pool_disk("default", "db")];
+    request.disks[0].size_mb = 8;
+    request.disks[0].set_format(DiskFormat::Raw);
+    request.set_ha(HaPolicy::On);
+    request.copies = 2;
+    request
+}
+
+/// Cuts the power of the replica's host, and waits until the VM goes on alone and that host is given up.
+async fn lose_replica(cluster: &HostedCluster, client: &Client, vm: &Vm) -> Result<()> {
+    let (_, replica) = hosts_of(cluster, vm)?;
+    cluster.lab()[replica].power_cut()?;
+    until("the VM to go on alone", PROTECTED_WITHIN, async || {
+        let (seen, hosts) = (client.get(&vm.id).await?, client.list_hosts().await?);
+        let is_fenced = |host: &Host| host.name == cluster.name(replica) && host.fenced_at_ms > 0;
+        let is_alone = !seen.leased && in_sync(&seen) == [vm.host.clone()];
+        ensure!(is_alone && hosts.iter().any(is_fenced), "{seen:?}");
+        Ok(())
+    })
+    .await
+}
+
+async fn until_kept_aside(cluster: &HostedCluster, host: usize, vm: &Vm) -> Result<()> {
+    until("the old file to be kept aside", PROTECTED_WITHIN, async || {
+        let files = files_of(cluster, host, vm)?;
+        ensure!(files.iter().any(|name| name.ends_with(".aside-1")), "{files:?}");
+        Ok(())
+    })
+    .await
+}
+
+#[test]
+fn an_older_replica_is_used_only_if_an_operator_accepts_the_loss() {
+    with_a_witness(async |cluster, client| {
+        let id = client.running(without_guest()).await?.id;
+        let vm = until_protected(&client, &id).await?;
+        let (owner, replica) = hosts_of(cluster, &vm)?;
+        lose_replica(cluster, &client, &vm).await?;
+        cluster.lab()[owner].power_cut()?;
+        cluster.boot(replica)?;
+
+        let recover = format!("vm recover db --from-replica {}", cluster.name(replica));
+        until("the cost to be told", PROTECTED_WITHIN, async || {
+            let (is_done, said) = typed(cluster, replica, &recover).await?;
+            ensure!(!is_done && said.contains("would be lost"), "{said}");
+            Ok(())
+        })
+        .await?;
+        ensure!(client.get(&id).await?.host == vm.host && cluster.qemus(replica).is_empty());
+        let (is_done, said) = typed(cluster, replica, &format!("{recover} --accept-loss")).await?;
+        ensure!(is_done, "{said}");
+        until_elsewhere(cluster, WITNESS, &vm, PROTECTED_WITHIN).await?;
+
+        // What only the first host had is not overwritten.
+        cluster.boot(owner)?;
+        until_kept_aside(cluster, owner, &vm).await?;
+        until_protected(&client, &id).await.map(drop)
+    });
+}
+
+fn copy_all(from: &Path, to: &Path) -> Result<()> {
+    ensure!(Command::new("cp").args(["-aT"]).args([from, to]).status()?.success());
+    Ok(())
+}
+
+#[test]
+fn if_all_copies_are_restored_from_backups_an_operator_chooses_one() {
+    with_a_witness(async |cluster, client| {
+        let id = client.running(without_guest()).await?.id;
+        let vm = until_protected(&client, &id).await?;
+        let (owner, replica) = hosts_of(cluster, &vm)?;
+        for host in [owner, replica] {
+            cluster.lab()[host].power_cut()?;
+        }
+        for host in [owner, replica] {
+            // As in a backup from before the first stamp.
+            std::fs::remove_file(cluster.own_pool(host).join(".plasmavmc/stamp"))?;
+            cluster.boot(host)?;
+        }
+        let recover = format!("vm recover db --from-replica {}", cluster.name(replica));
+        until("the backup to be offered", PROTECTED_WITHIN, async || {
+            let (is_done, said) = typed(cluster, replica, &recover).await?;
+            ensure!(!is_done && said.contains("is of the backup"), "{said}");
+            Ok(())
+        })
+        .await?;
+        let (is_done, said) = typed(cluster, replica, &format!("{recover} --accept-loss")).await?;
+        ensure!(is_done, "{said}");
+        until_elsewhere(cluster, WITNESS, &vm, PROTECTED_WITHIN).await?;
+        until_kept_aside(cluster, owner, &vm).await?;
+        until_protected(&client, &id).await.map(drop)
+    });
+}
+
+#[test]
+fn a_replica_is_replaced_after_a_restore_and_follows_changes_of_the_disks() {
+    with_a_witness(async |cluster, client| {
+        let id = client.running(without_guest()).await?.id;
+        let vm = until_protected(&client, &id).await?;
+        let (owner, replica) = hosts_of(cluster, &vm)?;
+        let backup = cluster.lab().directory().join("backup");
+        copy_all(&cluster.own_pool(replica), &backup)?;
+        // Each export raises the stamp of the pool, as each minute does.
+        client.stop(&id, true).await?;
+        client.start(&id).await?;
+        until_protected(&client, &id).await?;
+
+        lose_replica(cluster, &client, &vm).await?;
+        copy_all(&backup, &cluster.own_pool(replica))?;
+        cluster.boot(replica)?;
+        until_kept_aside(cluster, replica, &vm).await?;
+        let is_back = |seen: &Vm| is_protected(seen) && file_of(cluster, replica, &vm).exists();
+        client.until_vm(&id, "a new replica", PROTECTED_WITHIN, is_back).await?;
+
+        // Both copies grow at the next start.
+        for line in ["vm update db --size 16M", "vm restart db --force"] {
+            let (is_done, said) = typed(cluster, owner, line).await?;
+            ensure!(is_done, "{line}: {said}");
+        }
+        until_protected(&client, &id).await?;
+        ensure!(file_of(cluster, replica, &vm).metadata()?.len() == 16 << 20);
+
+        // Other changes of its disks wait until it has one copy.
+        let add = "vm update db --disk pool=default,size=8M";
+        let (is_done, said) = typed(cluster, owner, add).await?;
+        ensure!(!is_done && said.contains("--copies 1"), "{said}");
+        ensure!(typed(cluster, owner, "vm update db --ha auto --copies 1").await?.0);
+        let is_plain = |seen: &Vm| seen.replication.is_none() && seen.state() == State::Running;
+        client
+            .until_vm(&id, "it to have one copy", Duration::from_secs(60), is_plain)
+            .await?;
+        ensure!(!file_of(cluster, replica, &vm).exists());
+        for line in [add, "vm update db --copies 2", "vm restart db --force"] {
+            let (is_done, said) = typed(cluster, owner, line).await?;
+            ensure!(is_done, "{line}: {said}");
+        }
+        until_protected(&client, &id).await.map(drop)
+    });
+}
