@@ -21,6 +21,7 @@
 
 pub mod bench;
 pub mod bench_cluster;
+pub mod bench_disk;
 pub mod bench_guest;
 pub mod bench_image;
 pub mod bench_vm;

@@ -13,7 +13,7 @@ use plasmavmc_tests::bench::report::Report;
 use plasmavmc_tests::bench::sections::Section;
 use plasmavmc_tests::cluster::environment::bench as bench_apply;
 use plasmavmc_tests::cluster::ha::failover;
-use plasmavmc_tests::{bench_cluster, bench_guest, bench_image, bench_vm};
+use plasmavmc_tests::{bench_cluster, bench_disk, bench_guest, bench_image, bench_vm};
 
 #[derive(Debug, Parser)]
 #[command(version, about)]
@@ -32,6 +32,8 @@ enum Command {
     Cluster(bench_cluster::Options),
     /// A host loses its power: how soon its VMs run elsewhere.
     Failover(failover::Options),
+    /// What a replica costs the writes to a disk.
+    Disk(bench_disk::Options),
     /// Importing images, cloning them and booting them, compared with the same by hand.
     Image(bench_image::Options),
     /// What plasmavmc-agent costs in a guest, and 500 guests on their host.
@@ -73,6 +75,7 @@ fn main() -> ExitCode {
         Command::Vm(options) => run_vm(&options),
         Command::Cluster(options) => run_cluster(&options),
         Command::Failover(options) => run_failover(&options),
+        Command::Disk(options) => run_disk(&options),
         Command::Image(options) => run_image(&options),
         Command::Guest(options) => run_guest(&options),
         Command::Apply(options) => run_apply(&options),
@@ -112,6 +115,12 @@ async fn run_cluster(options: &bench_cluster::Options) -> Result<()> {
 
 fn run_failover(options: &failover::Options) -> Result<()> {
     println!("{}", serde_json::to_string(&failover::run(options)?)?);
+    Ok(())
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn run_disk(options: &bench_disk::Options) -> Result<()> {
+    println!("{}", serde_json::to_string(&bench_disk::run(options).await?)?);
     Ok(())
 }
 
