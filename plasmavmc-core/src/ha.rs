@@ -6,9 +6,9 @@
 //!
 //! Must never: lease a VM that needs something that no other host can open.
 
-use plasmavmc_types::{HaPolicy, Heartbeat, HostId, Nic, PoolName, VmRecord, VmSpec};
+use plasmavmc_types::{Firmware, HaPolicy, Heartbeat, HostFacts, HostId, Nic, PoolName, VmRecord, VmSpec};
 
-use crate::copies::Known;
+use crate::copies::{COPIES, Known, record};
 use crate::opened::{Opened, opened_in_place};
 use crate::view::{ClusterView, HostView};
 
@@ -105,6 +105,29 @@ pub fn refusal(view: &ClusterView, spec: &VmSpec, voters: usize) -> Option<Strin
     Some(format!(
         "{stays} can be opened on one host only: give the VM two copies of its disks (--copies 2), put it on a pool that two hosts share, or leave ha to auto"
     ))
+}
+
+/// The specification of a new VM with two copies, if that lets it survive its host and two hosts have the room. `None`:
+/// it keeps one. A guest with UEFI does, because it may not boot on a host that lacks its variables.
+pub fn with_replica(view: &ClusterView, spec: &VmSpec, voters: usize) -> Option<VmSpec> {
+    if spec.ha == HaPolicy::Off || spec.firmware != Firmware::Bios {
+        return None;
+    }
+    let replicated = spec.edit(|fields| fields.copies = COPIES as u32).ok()?;
+    let guaranteed = replicated.edit(|fields| fields.ha = HaPolicy::On).ok()?;
+    let has_room = |facts: &HostFacts, pool: &PoolName| {
+        let disks = spec.written_disks();
+        let disks = disks.filter(|disk| disk.own_volume().is_some_and(|volume| volume.pool == *pool));
+        let size_mb: u64 = disks.map(|disk| disk.size_mb).sum();
+        facts
+            .pool_places
+            .get(pool)
+            .is_some_and(|place| !place.is_declared_shared && place.free_mb >= size_mb)
+    };
+    let hosts = hosts_for(view, spec).filter_map(|(_, host)| host.heartbeat.as_ref());
+    let roomy = hosts.filter(|last| spec.own_pools().iter().all(|pool| has_room(&last.value.facts, pool)));
+    let obstacle = record::refusal(view, &replicated).or_else(|| refusal(view, &guaranteed, voters));
+    (replicated.is_replicated() && obstacle.is_none() && roomy.count() >= COPIES).then_some(replicated)
 }
 
 fn too_few(voters: usize) -> Option<String> {

@@ -228,6 +228,9 @@ pub struct PoolPlace {
     pub directory: PathBuf,
     pub free_mb: u64,
     pub size_mb: u64,
+    /// The host's settings say so. It counts as shared only once the host has checked that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_declared_shared: bool,
 }
 
 /// What a host reports about itself in its heartbeats.

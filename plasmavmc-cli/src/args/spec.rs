@@ -184,7 +184,7 @@ pub struct PolicyArgs {
     #[arg(long, value_enum, num_args = 0..=1, default_missing_value = "on")]
     pub ha: Option<HaWord>,
     /// With 2, another host has a replica of the disks with every write, and takes over if this VM's host dies (new VMs:
-    /// 1)
+    /// 2 if the cluster has the hosts and the room)
     #[arg(long, value_name = "N", value_parser = whole_number(1..=2, 2))]
     pub copies: Option<u32>,
     /// Priority from 0 to 255, higher first (new VMs: 100)

@@ -115,11 +115,14 @@ async fn made(
     (no_wait, until): (bool, Option<Milestone>),
     private_key: Option<PathBuf>,
 ) -> Result<(), Failure> {
-    let is_to_run = !request.powered_off;
+    let (is_to_run, asked_copies) = (!request.powered_off, request.copies);
     let vm = context
         .client
         .ask(&format!("create vm {}", request.name), request)
         .await?;
+    if asked_copies == 0 {
+        note_chosen_copies(context, &vm);
+    }
     let without_ssh = vm.spec.as_ref().and_then(without_ssh);
     if let Some(note) = &without_ssh {
         context.screen.note(note);
@@ -145,16 +148,7 @@ async fn made(
     shown(context, &vm)?;
     reached?;
     exposed::note(context, &vm).await;
-    if vm
-        .replication
-        .as_ref()
-        .is_some_and(|replication| replication.in_sync.len() < 2)
-    {
-        let name = &vm.name;
-        context.screen.note(&format!(
-            "its disks are copied to another host now: 'plasmavmc vm get {name}' shows when they are protected"
-        ));
-    }
+    note_first_copy(context, &vm);
     let is_reachable = |nic: &Nic| !matches!(nic.network, Some(nic::Network::User(_)));
     if let Some(spec) = &vm.spec
         && let Some(cloud_init) = &spec.cloud_init
@@ -174,6 +168,29 @@ async fn made(
         context.screen.note(&format!("{when}: {command}"));
     }
     Ok(())
+}
+
+fn note_chosen_copies(context: &Context, vm: &Vm) {
+    if vm.spec.as_ref().is_some_and(|spec| spec.copies > 1) {
+        let name = &vm.name;
+        context.screen.note(&format!(
+            "its disks are kept on two hosts, so that it survives the death of one; 'plasmavmc vm update {name} --copies \
+             1' saves the space and makes writes faster"
+        ));
+    }
+}
+
+fn note_first_copy(context: &Context, vm: &Vm) {
+    if vm
+        .replication
+        .as_ref()
+        .is_some_and(|replication| replication.in_sync.len() < 2)
+    {
+        let name = &vm.name;
+        context.screen.note(&format!(
+            "its disks are copied to another host now: 'plasmavmc vm get {name}' shows when they are protected"
+        ));
+    }
 }
 
 /// What to do for `vm ssh` if the VM does not accept its connections.
@@ -339,11 +356,7 @@ pub(super) fn set_board(request: &mut CreateVmRequest, args: BoardArgs) {
 pub(super) fn set_policy(request: &mut CreateVmRequest, args: PolicyArgs) {
     set(&mut request.agent, args.agent.map(i32::from));
     set(&mut request.ha, args.ha.map(i32::from));
-    // The API shows one copy as its default.
-    set(
-        &mut request.copies,
-        args.copies.map(|copies| if copies > 1 { copies } else { 0 }),
-    );
+    set(&mut request.copies, args.copies);
     request.priority = args.priority.or(request.priority);
     request.restart = args.restart.or(request.restart);
     replace(&mut request.depends_on, args.depends_on);

@@ -82,7 +82,7 @@ impl Pools {
                     present.pools.push(name.clone());
                     present
                         .places
-                        .extend(report_of(&pool.directory).map(|place| (name.clone(), place)));
+                        .extend(report_of(pool).map(|place| (name.clone(), place)));
                     let id = id.filter(|_| shared.contains(name));
                     present.ids.extend(id.map(|id| (name.clone(), id)));
                 }
@@ -267,13 +267,15 @@ fn kept_from(spec: &VmSpec, volume: &Volume) -> Option<VmId> {
 }
 
 /// Paths that are too long for a heartbeat are not reported.
-fn report_of(directory: &Path) -> Option<PoolPlace> {
+fn report_of(pool: &Pool) -> Option<PoolPlace> {
+    let directory = &pool.directory;
     let found = rustix::fs::statvfs(directory).ok()?;
     let mb = |blocks: u64| blocks.saturating_mul(found.f_frsize) >> 20;
     (directory.as_os_str().len() <= 255).then(|| PoolPlace {
-        directory: directory.to_owned(),
+        directory: directory.clone(),
         free_mb: mb(found.f_bavail),
         size_mb: mb(found.f_blocks),
+        is_declared_shared: pool.is_shared,
     })
 }
 

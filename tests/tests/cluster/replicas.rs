@@ -104,9 +104,14 @@ fn a_host_dies_and_its_vm_goes_on_with_every_write_on_the_other_one() {
 }
 
 #[test]
-fn the_replica_leaves_a_drained_host_while_the_guest_writes() {
+fn a_vm_gets_a_replica_by_itself_and_leaves_hosts_that_are_drained_or_shut_down() {
     with_three(&[], async |cluster, client| {
-        let id = client.running(journaling("db", DiskFormat::Raw)?).await?.id;
+        let mut request = journaling("db", DiskFormat::Raw)?;
+        request.set_ha(HaPolicy::On);
+        request.copies = 0;
+        // It is refused until the server knows of three voters, and of the room in their pools.
+        let create = async || client.running(request.clone()).await;
+        let id = until("a VM that can fail over", PROTECTED_WITHIN, create).await?.id;
         let journal = Journal::of(cluster, &id);
         let first = nothing_is_lost(cluster, &client, &id, &journal).await?;
         let (owner, replica) = hosts_of(cluster, &first)?;
@@ -123,6 +128,12 @@ fn the_replica_leaves_a_drained_host_while_the_guest_writes() {
             moved.pid == first.pid && hosts_of(cluster, &moved)?.1 != replica,
             "{moved:?}"
         );
+
+        let (is_done, said) = typed(cluster, owner, "host prepare-shutdown --this-host").await?;
+        ensure!(is_done, "{said}");
+        until_elsewhere(cluster, replica, &moved, PROTECTED_WITHIN).await?;
+        let said = journal.writes().await?;
+        ensure!(said.lost == 0 && said.faults.is_empty(), "{said:?}");
         Ok(())
     });
 }

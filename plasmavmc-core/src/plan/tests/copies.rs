@@ -1,6 +1,8 @@
 //! VMs with replicated disks.
 
-use plasmavmc_types::{Copies, Copy, CopyState, Disk, DiskLocation, HaPolicy, PoolName, ShortName};
+use plasmavmc_types::{
+    Copies, Copy, CopyState, Disk, DiskLocation, Firmware, HaPolicy, PoolName, PoolPlace, ShortName, VmSpecFields,
+};
 
 use super::failover::{fenced, leased};
 use super::*;
@@ -64,6 +66,44 @@ fn moved_to(cluster: &Cluster) -> Option<HostId> {
 fn hosts_after_plan(cluster: &Cluster) -> Vec<HostId> {
     let mut planned = after(cluster, &plan_of(cluster));
     copies(&mut planned).copies.keys().copied().collect()
+}
+
+#[test]
+fn a_new_vm_gets_a_replica_if_that_lets_it_fail_over_and_two_hosts_have_the_room() {
+    const SHARED: u64 = 99;
+    let gets = |free_mb: [u64; 3], voters, change: fn(&mut VmSpecFields)| {
+        let mut cluster = Cluster::of_hosts(0);
+        for (host, free_mb) in (1..).zip(free_mb) {
+            cluster = cluster.with_host(host, |fields| {
+                let (pool, directory) = (PoolName::new("default").unwrap(), "/pool".into());
+                let size_mb = 100;
+                fields.facts.pools = vec![pool.clone()];
+                fields.facts.pool_places = [(
+                    pool,
+                    PoolPlace {
+                        directory,
+                        free_mb,
+                        size_mb,
+                        is_declared_shared: free_mb == SHARED,
+                    },
+                )]
+                .into();
+            });
+        }
+        let record = alone().view.vms[&vm_id(1)].record.clone().unwrap().value;
+        let spec = record.spec().edit(|fields| fields.copies = 1).unwrap();
+        crate::ha::with_replica(&cluster.view, &spec.edit(change).unwrap(), voters).is_some()
+    };
+    assert!(gets([8, 8, 0], 3, |_| {}));
+    assert!(!gets([8, 7, 7], 3, |_| {}));
+    assert!(!gets([SHARED; 3], 3, |_| {}));
+    assert!(!gets([8, 8, 8], 2, |_| {}));
+    assert!(!gets([8, 8, 8], 3, |fields| fields.ha = HaPolicy::Off));
+    assert!(!gets([8, 8, 8], 3, |fields| fields.disks.clear()));
+    assert!(!gets([8, 8, 8], 3, |fields| fields.firmware =
+        Firmware::Uefi { secure_boot: false }));
+    assert!(!gets([8, 8, 8], 3, |fields| fields.affinity.hosts =
+        vec!["h1".parse().unwrap()]));
 }
 
 #[test]

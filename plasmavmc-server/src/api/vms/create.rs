@@ -1,6 +1,7 @@
 //! CreateVm.
 
 use plasmavmc_core::addresses::with_addresses;
+use plasmavmc_core::copies::record;
 use plasmavmc_core::ha;
 use plasmavmc_core::lifecycle::patience_ms;
 use plasmavmc_core::view::ClusterView;
@@ -182,13 +183,15 @@ pub(super) fn specified(
     };
     let spec = match spec {
         Ok(spec) => {
+            let chosen = (request.copies == 0).then(|| ha::with_replica(view, &spec, voters));
+            let spec = chosen.flatten().unwrap_or(spec);
             for (field, problem) in unknown_names(view, &spec, None) {
                 checks.refuse(field, problem);
             }
             if let Some(problem) = no_ha(view, voters, &spec) {
                 checks.refuse("ha", problem);
             }
-            if let Some(problem) = plasmavmc_core::copies::record::refusal(view, &spec) {
+            if let Some(problem) = record::refusal(view, &spec) {
                 checks.refuse("copies", problem);
             }
             Some(spec)

@@ -319,6 +319,9 @@ fn merge(current: &VmSpec, request: &api::UpdateVmRequest) -> Result<api::VmSpec
             merged
         }
     };
+    if merged.copies == 0 {
+        merged.copies = current.copies;
+    }
     // A NIC keeps its addresses unless it is given others.
     for nic in &mut merged.nics {
         let Some(known) = current.nics.iter().find(|known| known.name == nic.name) else {

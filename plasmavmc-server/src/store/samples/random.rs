@@ -490,7 +490,7 @@ prop_compose! {
         (accelerator, version) in (".{0,50}", ".{0,20}"),
         warnings in vec(".{0,50}", 0..3),
     ) -> Heartbeat {
-        let place = PoolPlace { directory: "/srv/pool".into(), free_mb: memory_mb / 2, size_mb: memory_mb };
+        let place = PoolPlace { directory: "/srv/pool".into(), free_mb: memory_mb / 2, size_mb: memory_mb, is_declared_shared: false };
         Heartbeat::new(HeartbeatFields {
             epoch: session.epoch,
             instance: session.instance,

@@ -57,7 +57,7 @@ impl From<&VmSpec> for api::VmSpec {
             cloud_init: spec.cloud_init.as_ref().map(cloud_init),
             protected: spec.protected,
             tpm: spec.tpm,
-            copies: if spec.copies > 1 { spec.copies } else { 0 },
+            copies: spec.copies,
             exposed_ports: spec.exposed_ports.iter().map(exposed_port).collect(),
             allowed_ports: spec.allowed_ports.as_ref().map(ToString::to_string).unwrap_or_default(),
             ready_when: spec.ready_when.as_ref().map(ready_when),

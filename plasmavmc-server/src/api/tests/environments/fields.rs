@@ -158,7 +158,9 @@ async fn a_field_that_is_declared_stays_and_one_that_is_removed_is_the_only_chan
             "nics" => without.nics.clear(),
             _ => {}
         }
-        let expected = if without == vm { Vec::new() } else { vec![*field] };
+        // The cluster may have chosen the number of copies, so it stays.
+        let is_same = without == vm || *field == "copies";
+        let expected = if is_same { Vec::new() } else { vec![*field] };
         let without = plan(backend, &shop([without])).await.unwrap();
         let found: Vec<&str> = without.changes.iter().flat_map(differences).collect();
         assert_eq!(found, expected, "{:#?}", without.changes);
