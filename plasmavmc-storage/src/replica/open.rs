@@ -117,7 +117,11 @@ impl StorageDaemon {
         path: &Path,
     ) -> Result<Child, ReplicaError> {
         let mut command = confined(&self.program, self.user, &[]).await;
-        for node in image_nodes(disk, placed)? {
+        for mut node in image_nodes(disk, placed)? {
+            // QEMU sends the free space of a disk as zeros if the disk has a replica already.
+            if node["node-name"] == disk_node(&disk.name) && node["discard"] == "unmap" && !disk.read_only {
+                node["detect-zeroes"] = "unmap".into();
+            }
             command.arg("--blockdev").arg(node.to_string());
         }
         let mut server = json!({ "addr": { "type": "fd", "str": "0" }, "max-connections": CONNECTIONS });
