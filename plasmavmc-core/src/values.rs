@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use plasmavmc_types::{Incarnation, LabelKey, LabelValue, OperationId, Role, SshKey, Timings, VmId, VmName};
+use plasmavmc_types::{HostId, Incarnation, LabelKey, LabelValue, OperationId, Role, SshKey, Timings, VmId, VmName};
 use serde::{Deserialize, Serialize};
 
 /// The kind of a decision that says what a VM waits for.
@@ -193,6 +193,9 @@ pub struct KeptDisks {
     pub at_ms: u64,
     /// The options of `plasmavmc vm create` that give the disks to a new VM.
     pub options: String,
+    /// The host that has them. `None`: they are in shared pools.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<HostId>,
 }
 
 /// The time of a decision or an audit record, by which they are sorted. The salt distinguishes those of the same

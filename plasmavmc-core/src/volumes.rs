@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use plasmavmc_types::{DiskLocation, ShortName, VmId, VmName, VmSpec, Volume};
+use plasmavmc_types::{Disk, DiskLocation, HostId, ShortName, VmId, VmName, VmSpec, Volume};
 
 use crate::stored::KeptDisks;
 use crate::view::{ClusterView, VmView};
@@ -44,6 +44,14 @@ pub fn owner_of<'a>(view: &'a ClusterView, volume: &Volume, created_for: VmId) -
     }
     let takes_over = |heir: &'a VmView| {
         let record = heir.record.as_ref().filter(|record| !record.value.is_deleted())?;
+        // Once it has the volume, the file has its id. What is left under the old one is a replica.
+        if heir
+            .status
+            .as_ref()
+            .is_some_and(|status| status.value.volumes.contains(volume))
+        {
+            return None;
+        }
         let spec = record.value.spec();
         let mut disks = spec.disks.iter();
         let disk = disks.find(|disk| disk.kept_from == Some(created_for) && disk.location == location)?;
@@ -55,6 +63,13 @@ pub fn owner_of<'a>(view: &'a ClusterView, volume: &Volume, created_for: VmId) -
     let kept = view.kept_disks.get(&created_for);
     let kept = kept.map_or(Owner::Unknown, |kept| Owner::Kept(&kept.value));
     view.vms.values().find_map(takes_over).unwrap_or(kept)
+}
+
+/// The host that has the kept volume which this disk asks for. Another one may have an older replica of it. `None`: any
+/// host may try.
+pub fn kept_on(view: &ClusterView, disk: &Disk) -> Option<HostId> {
+    let host = view.kept_disks.get(&disk.kept_from?)?.value.host?;
+    view.hosts.get(&host)?.record.as_ref().map(|_| host)
 }
 
 /// Whether a VM is gone for good: no record of it is left, and no other VM takes over one of its disks.
@@ -146,6 +161,7 @@ mod tests {
             vm_name: VmName::new("vm1").unwrap(),
             at_ms: 1,
             options: String::new(),
+            host: None,
         };
         gone.view.put(Entry::KeptDisks(vm_id(1), kept), 1);
         check(&gone, "kept of vm1");

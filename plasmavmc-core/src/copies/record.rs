@@ -82,7 +82,7 @@ pub fn refuse_change(view: &ClusterView, vm: VmId, new: &VmSpec) -> Option<Strin
     let name = &old.name;
     if old.is_replicated() && known.status.is_some() {
         return Some(format!(
-            "can only grow while they are replicated: first 'plasmavmc vm update {name} --copies 1', then this change, \
+            "are replicated, so the only change they allow is to grow: first 'plasmavmc vm update {name} --copies 1', then this change, \
              then '--copies 2' and a restart"
         ));
     }

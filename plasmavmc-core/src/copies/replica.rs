@@ -159,7 +159,8 @@ fn delete(facts: &Facts<'_>, mine: &Copy) -> Option<Action> {
         return match mine.state {
             _ if facts.files != Some(mine.id) => remove(facts),
             _ if known.gives_up_disks() => Some(Action::Delete),
-            CopyState::In => remove(facts),
+            CopyState::In => keep_as_only_copy(facts),
+            CopyState::Out if known.in_set_except(facts.me).any(|(host, _)| known.is_open(host)) => None,
             // No other VM may take these over. But an older copy may be the last one that exists.
             CopyState::Out | CopyState::Spared => Some(Action::PutAside),
             CopyState::Copying => Some(Action::Delete),
@@ -173,6 +174,30 @@ fn delete(facts: &Facts<'_>, mine: &Copy) -> Option<Action> {
     } else {
         remove(facts)
     }
+}
+
+/// Of a VM that is deleted without its disks, the best copy stays, and the placement says where. The commit declares the
+/// others unusable, so that their hosts delete them.
+fn keep_as_only_copy(facts: &Facts<'_>) -> Option<Action> {
+    let known = facts.known;
+    let rank = |host| (known.is_there(host), known.is_open(host), host == known.owner());
+    if known
+        .in_set_except(facts.me)
+        .any(|(host, _)| rank(host) > rank(facts.me))
+    {
+        return None;
+    }
+    let mut next = known.next()?;
+    next.copies.remove(&facts.me);
+    for copy in next.copies.values_mut().filter(|copy| copy.state != CopyState::Spared) {
+        (copy.state, copy.full) = (CopyState::Copying, true);
+    }
+    let write = known.expect_sessions(known.commit(next), [facts.me]);
+    let write = match known.owner() == facts.me {
+        true => write,
+        false => known.give_to(facts.me, write)?,
+    };
+    Some(Action::Commit(Box::new(write)))
 }
 
 /// Opens the export of the copy, and receives the VM if it moves here.

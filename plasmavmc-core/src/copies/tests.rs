@@ -321,18 +321,28 @@ fn a_copy_whose_files_are_gone_is_not_made_from_the_latest_writes_alone() {
 }
 
 #[test]
-fn a_vm_that_keeps_its_disks_keeps_every_copy_that_is_whole() {
+fn a_vm_that_keeps_its_disks_keeps_the_best_copy_that_is_in_reach() {
     use replica::Action::{Commit, Delete, PutAside};
-    let step = |state| {
+    let deleted = |state| {
         let mut cluster = cluster(Some(state));
         let record = &mut cluster.view.vms.get_mut(&vm_id(1)).unwrap().record;
         let record = &mut record.as_mut().unwrap().value;
         *record = record.delete().unwrap().keeping_disks();
-        replica_step(&cluster, PoolDisk::Known, &[], Some(1), &[])
+        cluster
     };
-    assert!(matches!(step(CopyState::In), Some(Commit(_))));
-    let others = [CopyState::Out, CopyState::Spared, CopyState::Copying].map(step);
-    assert_eq!(others, [PutAside, PutAside, Delete].map(Some));
+    let step = |cluster: &Cluster| replica_step(cluster, PoolDisk::Known, &[], Some(1), &[]);
+    let states = [CopyState::In, CopyState::Out, CopyState::Spared, CopyState::Copying];
+    let with_owner = states.map(|state| step(&deleted(state)));
+    assert_eq!(with_owner, [None, None, Some(PutAside), Some(Delete)]);
+    assert_eq!(step(&fenced(fenced(deleted(CopyState::Out), 1), 2)), Some(PutAside));
+
+    let without_owner = fenced(deleted(CopyState::In), 1);
+    let Some(Commit(write)) = step(&without_owner) else {
+        panic!("no commit")
+    };
+    let (copies, owner) = committed(&without_owner, &write);
+    assert_eq!((owner, copies.copies.len()), (host_id(3), 2));
+    assert_eq!([1, 2].map(|host| state(&copies, host)), [CopyState::Copying; 2]);
 }
 
 #[test]

@@ -15,6 +15,7 @@ use crate::copies::{Known, leader};
 use crate::opened::{Opened, opened_in_place};
 use crate::view::{ClusterView, Heard, HostView};
 use crate::visible::{HostState, has_lost_host, host};
+use crate::volumes::kept_on;
 
 /// A copy on a host that has been away for so long is replaced, if another host can take it. A reboot takes less.
 const REPLACE_COPY_AFTER_MS: u64 = 600_000;
@@ -75,6 +76,7 @@ pub(super) enum Reason<'a> {
     TogetherWith(String, String),
     DataOn(String, Vec<Opened<'a>>),
     NoCopy,
+    KeptOn(String),
     SizeUnknown,
     Memory { needs: u64, free: u64, of: u64 },
     Processors { needs: u32, free: u64, of: u32 },
@@ -97,6 +99,7 @@ impl fmt::Display for Reason<'_> {
                 write!(f, "cannot open what the VM has on {owner}: {}", opened.join(", "))
             }
             Self::NoCopy => f.write_str("does not have all data of the VM's disks"),
+            Self::KeptOn(host) => write!(f, "the disks that the VM takes over are on {host}"),
             Self::SizeUnknown => f.write_str("it has not said yet what it can carry"),
             Self::Memory { needs, free, of } => write!(f, "needs {needs} MB, {free} of {of} free"),
             Self::Processors { needs, free, of } => write!(f, "needs {needs} vcpus, {free} of {of} free"),
@@ -119,6 +122,8 @@ pub(super) struct Asking<'a> {
     rather_together: Vec<(VmId, HostId)>,
     pools: BTreeSet<&'a PoolName>,
     data: Option<Data>,
+    /// The host of the kept disks that a new VM takes over.
+    kept_on: Option<HostId>,
 }
 
 /// Where the data of a claimed VM is: on the host that it is placed on.
@@ -152,6 +157,7 @@ impl<'a> Asking<'a> {
             rather_together: all(&affinity.prefer_together_with),
             pools: record.spec().pools(),
             data: data(view, heard, record),
+            kept_on: kept_host(view, record),
         }
     }
 
@@ -213,6 +219,9 @@ impl<'a> Asking<'a> {
         let Some(host) = candidate.record else { return };
         self.company_against(host, tell);
         self.data_against(candidate, tell);
+        if let Some(kept_on) = self.kept_on.filter(|kept_on| *kept_on != candidate.host) {
+            tell(Reason::KeptOn(self.view.host_name(kept_on)));
+        }
         match candidate.heartbeat {
             Some(heartbeat) => {
                 self.size_against(heartbeat, candidate.host, tell);
@@ -287,6 +296,14 @@ impl<'a> Asking<'a> {
             tell(Reason::Network(network));
         }
     }
+}
+
+fn kept_host(view: &ClusterView, record: &VmRecord) -> Option<HostId> {
+    let host = record.spec().disks.iter().find_map(|disk| kept_on(view, disk))?;
+    let status = view.vms.get(&record.id()).and_then(|vm| vm.status.as_ref());
+    status
+        .is_none_or(|status| status.value.volumes.is_empty())
+        .then_some(host)
 }
 
 fn data(view: &ClusterView, heard: &Heard, record: &VmRecord) -> Option<Data> {

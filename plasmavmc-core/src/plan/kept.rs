@@ -25,19 +25,16 @@ impl Planning<'_> {
         let place = |volume: &&Volume| disks.iter().position(|disk| disk.own_volume().as_ref() == Some(volume));
         let mut ordered: Vec<&Volume> = volumes.iter().collect();
         ordered.sort_by_key(|volume| place(volume).unwrap_or(usize::MAX));
-        let mut flags: Vec<String> = ordered.into_iter().map(|volume| flag_for(id, record, volume)).collect();
-        let host = vm.placement.as_ref().and_then(|at| self.view.hosts.get(&at.value.host));
-        let shared = host.and_then(|host| Some(&host.heartbeat.as_ref()?.value.facts.shared_pools));
-        let is_shared = |volume: &Volume| shared.is_some_and(|shared| shared.contains(&volume.pool));
-        if let Some(record) = host.and_then(|host| host.record.as_ref())
-            && !volumes.iter().all(is_shared)
-        {
-            flags.push(format!("--host {}", record.value.name()));
-        }
+        let flags: Vec<String> = ordered.into_iter().map(|volume| flag_for(id, record, volume)).collect();
+        let host = vm.placement.as_ref().map(|at| at.value.host);
+        let heartbeat = host.and_then(|host| self.view.hosts.get(&host)?.heartbeat.as_ref());
+        let is_shared =
+            |volume: &Volume| heartbeat.is_some_and(|last| last.value.facts.shared_pools.contains(&volume.pool));
         Some(KeptDisks {
             vm_name: record.spec().name.clone(),
             at_ms: self.now_ms,
             options: flags.join(" "),
+            host: host.filter(|_| !volumes.iter().all(is_shared)),
         })
     }
 }

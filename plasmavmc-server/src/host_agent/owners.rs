@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use plasmavmc_core::opened;
+use plasmavmc_core::{opened, volumes};
 use plasmavmc_kvm::argv::Placed;
 use plasmavmc_kvm::refused::{Reason, Refused};
 use plasmavmc_types::{Disk, DiskLocation, VmId, VmSpec};
@@ -14,7 +14,7 @@ use super::prepare::{Provisioner, StartError};
 
 impl Provisioner {
     /// Checks that the kept volume of a deleted VM is here, and that no other VM has it.
-    pub(super) async fn check_kept(&self, disk: &Disk, placed: &Placed) -> Result<(), StartError> {
+    pub(super) async fn check_kept(&self, vm: VmId, disk: &Disk, placed: &Placed) -> Result<(), StartError> {
         let image = placed.images.iter().find(|image| image.location == disk.location);
         let (Some(volume), Some(from), Some(image)) = (disk.own_volume(), disk.kept_from, image) else {
             return Ok(());
@@ -22,7 +22,12 @@ impl Provisioner {
         let owner = self
             .cache
             .read(|view| view.vms.contains_key(&from).then(|| view.vm_name(from)));
-        let is_there = tokio::fs::try_exists(&image.path).await.unwrap_or(true);
+        // A host that was away when the VM was deleted may still have an older replica.
+        let is_elsewhere = self.cache.read(|view| {
+            let here = view.vms.get(&vm).and_then(|vm| Some(vm.placement.as_ref()?.value.host));
+            volumes::kept_on(view, disk).is_some_and(|host| Some(host) != here)
+        });
+        let is_there = !is_elsewhere && tokio::fs::try_exists(&image.path).await.unwrap_or(true);
         let (from, why) = match owner {
             Some(name) => (name, "that VM is not deleted, or something of it is left"),
             None if is_there => return Ok(()),

@@ -30,7 +30,7 @@ impl Provisioner {
                 // An image may still be made from it, as it was when its VM was deleted.
                 self.images.check_unread(deleted)?;
             }
-            self.check_kept(disk, &placed).await?;
+            self.check_kept(start.id, disk, &placed).await?;
         }
         if let Some(incarnation) = start.leased {
             self.claim(start.id, incarnation, spec).await?;

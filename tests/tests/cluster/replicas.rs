@@ -1,11 +1,12 @@
 //! Hosts with plain disks, usually two and a witness. A VM has a copy of its disk on two of them.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use plasmavmc_proto::api::{CreateVmRequest, DiskFormat, HaPolicy, Host, Vm, vm::State};
+use plasmavmc_proto::api::{CreateVmRequest, DiskFormat, HaPolicy, Host, Vm, host, vm::State};
 use plasmavmc_tests::cluster::ha::replicas::{
     Journal, PROTECTED_WITHIN, compare, daemons, file_of, hosts_of, in_sync, is_protected, journaling, until_protected,
 };
@@ -129,6 +130,9 @@ fn a_vm_gets_a_replica_by_itself_and_leaves_hosts_that_are_drained_or_shut_down(
             "{moved:?}"
         );
 
+        let new = file_of(cluster, hosts_of(cluster, &moved)?.1, &moved).metadata()?;
+        ensure!(new.blocks() * 512 < new.len() / 2, "it is not thin: {new:?}");
+
         let (is_done, said) = typed(cluster, owner, "host prepare-shutdown --this-host").await?;
         ensure!(is_done, "{said}");
         until_elsewhere(cluster, replica, &moved, PROTECTED_WITHIN).await?;
@@ -204,6 +208,41 @@ fn an_older_replica_is_used_only_if_an_operator_accepts_the_loss() {
         cluster.boot(owner)?;
         until_kept_aside(cluster, owner, &vm).await?;
         until_protected(&client, &id).await.map(drop)
+    });
+}
+
+#[test]
+fn kept_disks_are_taken_from_the_host_that_has_the_newest_data() {
+    with_a_witness(async |cluster, client| {
+        let id = client.running(without_guest()).await?.id;
+        let mut vm = until_protected(&client, &id).await?;
+        for is_replica_away in [false, true] {
+            let (owner, replica) = hosts_of(cluster, &vm)?;
+            if is_replica_away {
+                lose_replica(cluster, &client, &vm).await?;
+            }
+            let file = file_of(cluster, owner, &vm).metadata()?.ino();
+            let (is_done, said) = typed(cluster, owner, "vm delete db --force --yes --keep-disks").await?;
+            ensure!(is_done, "{said}");
+            ensure!(files_of(cluster, replica, &vm)?.is_empty() != is_replica_away);
+            if is_replica_away {
+                cluster.boot(replica)?;
+                until("the host to be back", PROTECTED_WITHIN, async || {
+                    let hosts = client.list_hosts().await?;
+                    let alive = hosts.iter().filter(|host| host.state() == host::State::Alive);
+                    ensure!(alive.count() == 2, "{hosts:?}");
+                    Ok(())
+                })
+                .await?;
+            }
+            let mut heir = without_guest();
+            heir.disks[0].kept_from = vm.id;
+            heir.affinity.get_or_insert_default().prefer_hosts = vec![cluster.name(replica)];
+            let id = client.running(heir).await?.id;
+            vm = until_protected(&client, &id).await?;
+            ensure!(vm.host == cluster.name(owner) && file_of(cluster, owner, &vm).metadata()?.ino() == file);
+        }
+        Ok(())
     });
 }
 

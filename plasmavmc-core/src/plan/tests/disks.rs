@@ -26,7 +26,7 @@ fn a_tombstone_waits_until_the_disks_are_removed_and_nobody_waits_for_a_host_tha
     let kept = deleted.clone().change(1, |record| record.clone().keeping_disks());
     let actions = check(&kept, &[ControlKind::Forget]);
     let step = &after(&kept, &actions).view.operations[&operation_id(1)].value.step;
-    let flags = "--disk pool=default,volume=root,kept-from=00000001-0000-4000-8000-000000000001,size=SIZE --host h1";
+    let flags = "--disk pool=default,volume=root,kept-from=00000001-0000-4000-8000-000000000001,size=SIZE";
     assert!(step.contains(flags), "{step}");
     // The operation is forgotten after a day.
     let note = after(&kept, &actions).view.kept_disks[&vm_id(1)].value.clone();
@@ -34,6 +34,7 @@ fn a_tombstone_waits_until_the_disks_are_removed_and_nobody_waits_for_a_host_tha
         (note.vm_name.as_str(), note.at_ms, note.options.as_str()),
         ("vm1", NOW_MS, flags)
     );
+    assert_eq!(note.host, Some(host_id(1)));
     let removed = |fields: &mut VmStatusFields| {
         (fields.state, fields.volumes) = (ObservedState::Stopped, Default::default());
     };
@@ -83,8 +84,7 @@ fn whoever_keeps_disks_is_told_all_that_a_new_vm_has_to_say_to_get_them() {
     let expected = format!(
         "its disks are kept, and a VM gets them only if it names them; to give them to a new VM: \
          --disk pool=nas,volume=root,kept-from={id},size=2048M,from=nas:debian,from-format=raw \
-         --disk pool=nas,volume=data,kept-from={id},size=8M,format=raw,bus=sata,iops=500,bandwidth=50M \
-         --host h1"
+         --disk pool=nas,volume=data,kept-from={id},size=8M,format=raw,bus=sata,iops=500,bandwidth=50M"
     );
     assert_eq!(
         after(&kept, &actions).view.operations[&operation_id(1)].value.step,

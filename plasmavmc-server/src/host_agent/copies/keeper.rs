@@ -283,7 +283,13 @@ impl Keeper {
     ) -> Result<bool, KeeperError> {
         use replica::Action;
         match (action, files) {
-            (Action::Commit(write), _) => drop(self.commit(*write).await?),
+            (Action::Commit(write), files) => {
+                self.commit(*write).await?;
+                // Kept disks are plain volumes from now on.
+                if let Some(files) = files.filter(|_| known.is_deleted()) {
+                    files.forget_name().await?;
+                }
+            }
             (Action::KillExport(_), _) => {
                 files::close_all(&self.parts, |vm| vm == self.vm).await?;
                 self.exports = None;

@@ -150,6 +150,7 @@ pub fn kept_disks() -> KeptDisks {
         vm_name: VmName::new("old").unwrap(),
         at_ms: 17,
         options: "--disk pool=nfs,volume=root".to_owned(),
+        host: None,
     }
 }
 

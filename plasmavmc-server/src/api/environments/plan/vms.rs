@@ -639,11 +639,9 @@ fn left_disks(view: &ClusterView, spec: &VmSpec) -> String {
     if disks.is_empty() {
         return String::new();
     }
-    let host = options.split_once("--host ").map(|(_, host)| host);
-    let host = host.map_or_else(String::new, |host| format!(", and `affinity: {{hosts: [{host}]}}`"));
     format!(
         "it gets new, empty disks, or new copies of images. To get back the disks of the deleted VM {}, add \
-         `kept_from: {old}` in {}{host}",
+         `kept_from: {old}` in {}",
         spec.name,
         disks.join(" and ")
     )

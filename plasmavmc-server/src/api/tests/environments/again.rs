@@ -166,7 +166,8 @@ async fn a_new_vm_tells_how_to_get_the_disks_of_a_deleted_one_of_its_name() {
     let kept = KeptDisks {
         vm_name: VmName::new("web").unwrap(),
         at_ms: 17,
-        options: format!("--disk pool=default,volume=root,kept-from={NOBODY},size=8M --host h1"),
+        options: format!("--disk pool=default,volume=root,kept-from={NOBODY},size=8M"),
+        host: None,
     };
     let kept = Entry::KeptDisks(NOBODY.parse().unwrap(), kept);
     cluster.write(Transaction::new().create(kept)).await;
@@ -179,7 +180,7 @@ async fn a_new_vm_tells_how_to_get_the_disks_of_a_deleted_one_of_its_name() {
         shown.changes.remove(0).reason
     };
     let found = reason("web").await;
-    let expected = format!("add `kept_from: {NOBODY}` in disks.root, and `affinity: {{hosts: [h1]}}`");
+    let expected = format!("add `kept_from: {NOBODY}` in disks.root");
     assert!(found.ends_with(&expected), "{found}");
     assert_eq!(reason("other").await, "");
 }
