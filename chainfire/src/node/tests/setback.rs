@@ -101,7 +101,7 @@ impl Lab {
 
     /// Writes until member `by` knows that member `of` has a new entry.
     async fn put_until_known(&self, by: usize, of: usize) {
-        let (by, of) = (serving(self.node(by)).await, self.node(of).id());
+        let (by, of) = (serving(self.node(by)).await, serving(self.node(of)).await.id());
         let deadline = Instant::now() + PATIENCE;
         // Write twice: a member that starts does not know yet that the last entry was committed.
         for _ in 0..2 {
