@@ -153,21 +153,17 @@ impl Host {
 
     /// Mounts an empty directory over this one, only on this host, until its power is cut.
     pub fn hide(&self, directory: &Path) -> Result<(), LabError> {
-        let power = self.power.lock();
-        let Some(power) = power.as_ref() else {
-            return Err(LabError::NoPower { host: self.index });
-        };
-        let mut mount = Command::new("nsenter");
-        mount
-            .arg(format!("--mount=/proc/{}/ns/mnt", power.init))
-            .args(["--", "mount", "-t", "tmpfs", "-o", "size=1m,mode=000", "gone"])
-            .arg(directory);
-        feed(mount, "mount", "mount", "")
+        self.change_mounts("mount -t tmpfs -o size=1m,mode=000 gone \"$0\"", directory)
     }
 
     /// Gives the host a new boot id and a serial number of its own, until its power is cut. Otherwise it has those of
     /// this machine.
     pub fn own_identity(&self) -> Result<(), LabError> {
+        self.change_mounts(IDENTITY, format!("lab-4711-{}", self.index))
+    }
+
+    /// Runs a script in the mount namespace of the host. It gets the argument as `$0`.
+    fn change_mounts(&self, script: &str, argument: impl AsRef<std::ffi::OsStr>) -> Result<(), LabError> {
         let power = self.power.lock();
         let Some(power) = power.as_ref() else {
             return Err(LabError::NoPower { host: self.index });
@@ -175,8 +171,8 @@ impl Host {
         let mut enter = Command::new("nsenter");
         enter
             .arg(format!("--target={}", power.init))
-            .args(["--mount", "--pid", "--", "sh", "-ec", IDENTITY])
-            .arg(format!("lab-4711-{}", self.index));
+            .args(["--mount", "--pid", "--", "sh", "-ec", script])
+            .arg(argument);
         feed(enter, "mount", "mount", "")
     }
 
