@@ -85,11 +85,7 @@ impl Difference {
                         ..limited
                     };
                     let is_grown = grown == *disk && disk.size_mb > known.size_mb;
-                    // QEMU does not resize a disk that has replicas.
-                    (
-                        !is_grown || runs.is_replicated(),
-                        DeviceChange::GrowDisk(disk.name.clone()),
-                    )
+                    (!is_grown, DeviceChange::GrowDisk(disk.name.clone()))
                 }
                 None => {
                     let has_no_place = disk.bus == DiskBus::Sata || disk.bus == DiskBus::VirtioScsi && !has_scsi;
@@ -203,7 +199,7 @@ impl Difference {
             ("cloud_init", *cloud_init != runs.cloud_init),
             ("tpm", *tpm != runs.tpm),
             // Replicas can leave any QEMU, but join only one that was started for it.
-            ("copies", *copies > runs.copies),
+            ("copies", *copies > runs.copies && !runs.can_be_replicated()),
         ];
         let names = is_new.into_iter().filter(|(_, is_new)| *is_new);
         self.later.extend(names.map(|(name, _)| name.to_owned()));

@@ -9,9 +9,15 @@ use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::ClusterView;
 
-/// The first record of a VM that is about to start on this host, and the id of its only copy. `None`: the VM is not
-/// placed here, or has a record.
-pub fn create(view: &ClusterView, vm: VmId, me: HostId, boot: BootId) -> Option<(CopiesEpoch, Transaction)> {
+/// The first record of a VM on this host, and the id of its only copy. `live`: its QEMU runs; otherwise it is about to
+/// start. `None`: the VM is not placed here, or has a record.
+pub fn create(
+    view: &ClusterView,
+    vm: VmId,
+    me: HostId,
+    boot: BootId,
+    live: bool,
+) -> Option<(CopiesEpoch, Transaction)> {
     let known = view.vms.get(&vm).filter(|known| known.copies.is_none())?;
     let placement = known.placement.as_ref().filter(|at| at.value.host == me)?;
     // Higher than every number of an earlier record, whose files may still lie somewhere.
@@ -19,7 +25,7 @@ pub fn create(view: &ClusterView, vm: VmId, me: HostId, boot: BootId) -> Option<
     let id = CopiesEpoch::from_raw(floor.get().checked_add(view.revision)?);
     let copies = Copies {
         epoch: id,
-        live: false,
+        live,
         clean: false,
         moving: None,
         copies: [(me, Copy::whole(id, boot, id))].into(),
@@ -62,11 +68,8 @@ pub fn refusal(view: &ClusterView, spec: &VmSpec) -> Option<String> {
     ))
 }
 
-/// Why the disks of a VM cannot change to those of this specification now: both copies would have to change at once.
-pub fn refuse_change(view: &ClusterView, vm: VmId, new: &VmSpec) -> Option<String> {
-    let known = view.vms.get(&vm)?;
-    let old = known.record.as_ref()?.value.spec();
-    // A replica grows when it is opened.
+/// Whether two specifications write to the same files. Their sizes may differ: a replica grows when it is opened.
+pub fn have_same_files(old: &VmSpec, new: &VmSpec) -> bool {
     let is_kept = |disk: &Disk| {
         let changed = new.disks.iter().find(|other| other.name == disk.name);
         changed.is_some_and(|changed| {
@@ -76,14 +79,30 @@ pub fn refuse_change(view: &ClusterView, vm: VmId, new: &VmSpec) -> Option<Strin
             } == *disk
         })
     };
-    if old.written_disks().all(is_kept) && old.written_disks().count() == new.written_disks().count() {
+    old.written_disks().all(is_kept) && old.written_disks().count() == new.written_disks().count()
+}
+
+/// A disk that is to become larger than the running QEMU has it.
+pub fn growing<'a>(runs: &VmSpec, wanted: &'a VmSpec) -> Option<&'a Disk> {
+    let is_larger = |disk: &&Disk| {
+        let mut running = runs.written_disks();
+        running.any(|runs| runs.name == disk.name && runs.size_mb < disk.size_mb)
+    };
+    wanted.written_disks().find(is_larger)
+}
+
+/// Why the disks of a VM cannot change to those of this specification now: both copies would have to change at once.
+pub fn refuse_change(view: &ClusterView, vm: VmId, new: &VmSpec) -> Option<String> {
+    let known = view.vms.get(&vm)?;
+    let old = known.record.as_ref()?.value.spec();
+    if have_same_files(old, new) {
         return None;
     }
     let name = &old.name;
     if old.is_replicated() && known.status.is_some() {
         return Some(format!(
             "are replicated, so the only change they allow is to grow: first 'plasmavmc vm update {name} --copies 1', then this change, \
-             then '--copies 2' and a restart"
+             then '--copies 2'. The VM keeps running"
         ));
     }
     let known = Known::of(view, vm)?;

@@ -17,8 +17,12 @@ pub(super) fn act(placed: &Placed<'_>) -> Option<HostAction> {
     if !is_settled || !placed.is_wanted_here() || placed.is_ordered() {
         return None;
     }
-    // The guest has to execute to release a device.
-    let is_possible = |change: &DeviceChange| machine.observed == Observed::Running || !change.is_removal();
+    let is_possible = |change: &DeviceChange| match change {
+        // Their keeper does it, because the replicas have to leave meanwhile.
+        DeviceChange::GrowDisk(_) => placed.case.vm.stored.copies.is_none(),
+        // The guest has to execute to release a device.
+        _ => machine.observed == Observed::Running || !change.is_removal(),
+    };
     let changes = difference(placed, machine)?.now.into_iter();
     let changes: Vec<DeviceChange> = changes
         .filter(|change| is_possible(change) && !is_over(placed, change))

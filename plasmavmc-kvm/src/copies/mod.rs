@@ -107,6 +107,11 @@ pub struct Copies {
 }
 
 impl Copies {
+    /// Whether the QEMU in this runtime directory was started with [`crate::argv::Placed::copies`].
+    pub fn are_possible(directory: &Path) -> bool {
+        directory.join(file::COPIES_SOCKET).symlink_metadata().is_ok()
+    }
+
     /// `directory` is the VM's runtime directory. The VM was started with [`crate::argv::Placed::copies`].
     pub async fn connect(directory: &Path, spec: &VmSpec, user: Option<(u32, u32)>) -> Result<Self, CopiesError> {
         let connection = connect_for_urgent(&directory.join(file::COPIES_SOCKET), COMMAND).await?;

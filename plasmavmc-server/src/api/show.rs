@@ -70,7 +70,7 @@ impl<'a> Showing<'a> {
         let Some(known) = Known::of(self.view, record.id()) else {
             return record.spec().is_replicated().then(|| api::Replication {
                 in_sync: Vec::new(),
-                summary: "not protected: it gets its replica at its next start".to_owned(),
+                summary: "not protected: it gets its replica while it runs".to_owned(),
             });
         };
         let there = known.copies.value.copies.keys().filter(|host| known.is_there(**host));

@@ -286,6 +286,8 @@ impl Provisioner {
         };
         placed.images = self.images(start, &facts, &placed).await?;
         placed.uefi_vars = self.uefi_vars(start).await?;
+        // So that it can get a replica later, without a restart.
+        placed.copies = spec.can_be_replicated() && self.pools.shared_below(spec).is_empty();
         self.networks.ready(*id, spec).await?;
         let taps = self.networks.open_taps(*id, spec).await?;
         let tpm = self.tpm(start).await?;

@@ -3,7 +3,7 @@
 use super::{DiskBus, DiskCache, VmSpecFields};
 use crate::invalid::Checks;
 
-const MAX_COPIES: u32 = 2;
+pub(super) const MAX_COPIES: u32 = 2;
 
 pub(super) fn one() -> u32 {
     1

@@ -240,6 +240,12 @@ impl VmSpec {
         self.copies > 1 && self.written_disks().next().is_some()
     }
 
+    /// Whether it has disks, and they could have a replica.
+    pub fn can_be_replicated(&self) -> bool {
+        let replicated = self.edit(|fields| fields.copies = copies::MAX_COPIES);
+        replicated.is_ok_and(|spec| spec.is_replicated())
+    }
+
     /// The disks that the guest can change.
     pub fn written_disks(&self) -> impl Iterator<Item = &Disk> {
         self.0.disks.iter().filter(|disk| !disk.read_only)

@@ -300,13 +300,17 @@ fn a_replica_is_replaced_after_a_restore_and_follows_changes_of_the_disks() {
         let is_back = |seen: &Vm| is_protected(seen) && file_of(cluster, replica, &vm).exists();
         client.until_vm(&id, "a new replica", PROTECTED_WITHIN, is_back).await?;
 
-        // Both copies grow at the next start.
-        for line in ["vm update db --size 16M", "vm restart db --force"] {
-            let (is_done, said) = typed(cluster, owner, line).await?;
-            ensure!(is_done, "{line}: {said}");
-        }
-        until_protected(&client, &id).await?;
-        ensure!(file_of(cluster, replica, &vm).metadata()?.len() == 16 << 20);
+        // From here on, the VM keeps its QEMU. Both copies grow.
+        let pid = client.get(&id).await?.pid;
+        let (is_done, said) = typed(cluster, owner, "vm update db --size 16M").await?;
+        ensure!(is_done && !said.contains("next start"), "{said}");
+        let is_grown = |host| {
+            file_of(cluster, host, &vm)
+                .metadata()
+                .is_ok_and(|file| file.len() == 16 << 20)
+        };
+        let has_grown = |seen: &Vm| is_grown(owner) && is_grown(replica) && is_protected(seen);
+        client.until_vm(&id, "it to grow", PROTECTED_WITHIN, has_grown).await?;
 
         // Other changes of its disks wait until it has one copy.
         let add = "vm update db --disk pool=default,size=8M";
@@ -318,10 +322,16 @@ fn a_replica_is_replaced_after_a_restore_and_follows_changes_of_the_disks() {
             .until_vm(&id, "it to have one copy", Duration::from_secs(60), is_plain)
             .await?;
         ensure!(!file_of(cluster, replica, &vm).exists());
-        for line in [add, "vm update db --copies 2", "vm restart db --force"] {
+        for line in [add, "vm update db --copies 2"] {
             let (is_done, said) = typed(cluster, owner, line).await?;
-            ensure!(is_done, "{line}: {said}");
+            ensure!(is_done && !said.contains("next start"), "{line}: {said}");
         }
-        until_protected(&client, &id).await.map(drop)
+        ensure!(until_protected(&client, &id).await?.pid == pid);
+        let files = files_of(cluster, replica, &vm)?;
+        let disks = files
+            .iter()
+            .filter(|name| name.ends_with(&id) && !name.starts_with('.'));
+        ensure!(disks.count() == 2, "{files:?}");
+        Ok(())
     });
 }

@@ -27,7 +27,7 @@ fn alone() -> Cluster {
     });
     let mut cluster = leased(cluster.placed(1, 1), 1);
     let boot = cluster.view.hosts[&host_id(1)].session.as_ref().unwrap().value.boot_id;
-    let (_, write) = record::create(&cluster.view, vm_id(1), host_id(1), boot).unwrap();
+    let (_, write) = record::create(&cluster.view, vm_id(1), host_id(1), boot, false).unwrap();
     let revision = cluster.view.revision + 1;
     assert!(write.apply_to(&mut cluster.view, revision));
     copies(&mut cluster).live = true;

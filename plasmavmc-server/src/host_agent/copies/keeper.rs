@@ -11,15 +11,16 @@ use std::time::Duration;
 use plasmavmc_core::copies::replica::{self, PoolDisk, Process, is_trusted};
 use plasmavmc_core::copies::{Known, owner, record, told};
 use plasmavmc_core::view::{ClusterView, Heard};
+use plasmavmc_kvm::copies::Copies;
 use plasmavmc_kvm::machine::Machine;
-use plasmavmc_types::{BootId, CopiesEpoch, HostId, VmId};
+use plasmavmc_types::{BootId, CopiesEpoch, HostId, VmId, VmSpec};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
 use super::files::{self, Files};
 use super::fill::{name_of, own_address, reach};
-use super::owner::Running;
+use super::owner::{Running, is_steady};
 use super::stamps::Stamps;
 use super::{KeeperError, Open, Parts, Presence, Request, Shared};
 use crate::chain::chain;
@@ -171,7 +172,7 @@ impl Keeper {
         }
         let boot = self.boot(&view)?;
         let Some(known) = known else {
-            return self.without_record(&view, boot).await;
+            return self.without_record(&view, boot, machine).await;
         };
         let found = self.look(&known, machine.is_some()).await?;
         let exports = self.exports().await?;
@@ -254,15 +255,30 @@ impl Keeper {
         committed
     }
 
-    /// A VM gets its record when it starts.
-    async fn without_record(&mut self, view: &ClusterView, boot: BootId) -> Result<bool, KeeperError> {
+    /// A VM gets its record when it starts, or while it runs with the disks that it is to have.
+    async fn without_record(
+        &mut self,
+        view: &ClusterView,
+        boot: BootId,
+        machine: Option<Machine>,
+    ) -> Result<bool, KeeperError> {
+        let is_due = |spec: &&VmSpec| match &machine {
+            Some(machine) => {
+                let state = machine.state().borrow().clone();
+                is_claimed(view, machine) && is_steady(&state) && record::have_same_files(&state.spec, spec)
+            }
+            None => self.starting.is_some(),
+        };
         let stored = view.vms.get(&self.vm).and_then(|vm| vm.record.as_ref());
         let spec = stored.map(|stored| stored.value.spec());
-        let Some(spec) = spec.filter(|spec| spec.is_replicated() && self.starting.is_some()) else {
+        let Some(spec) = spec.filter(|spec| spec.is_replicated()).filter(is_due) else {
             self.let_start(false);
             return Ok(false);
         };
-        let Some((copy, write)) = record::create(view, self.vm, self.parts.host, boot) else {
+        if machine.is_some() && !Copies::are_possible(&self.parts.directory_of(self.vm)) {
+            return Err(KeeperError::NeedsRestart);
+        }
+        let Some((copy, write)) = record::create(view, self.vm, self.parts.host, boot, machine.is_some()) else {
             self.refuse("the VM has moved to another host");
             return Ok(false);
         };
@@ -388,9 +404,7 @@ impl Keeper {
         boot: BootId,
         machine: &Machine,
     ) -> Result<bool, KeeperError> {
-        let status = known.view.vms.get(&self.vm).and_then(|vm| vm.current_status());
-        // The loop of the VMs kills the QEMU of any other attempt.
-        if status.is_none_or(|status| status.value.attempt != machine.key().attempt) {
+        if !is_claimed(known.view, machine) {
             return Ok(false);
         }
         let mut running = match self.running.take() {
@@ -442,6 +456,9 @@ impl Keeper {
             Some(action) => running.carry_out(known, &action).await?,
             None if qemu.is_frozen => return Ok(false),
             None => {
+                if running.grow(known).await? {
+                    return Ok(true);
+                }
                 running.maintain().await?;
                 let Some(write) = record::remove(known).filter(|_| qemu.replicas.is_empty()) else {
                     return Ok(false);
@@ -451,6 +468,12 @@ impl Keeper {
         }
         Ok(true)
     }
+}
+
+/// Whether the status names this machine. The loop of the VMs kills any other one.
+fn is_claimed(view: &ClusterView, machine: &Machine) -> bool {
+    let status = view.vms.get(&machine.key().vm).and_then(|vm| vm.current_status());
+    status.is_some_and(|status| status.value.attempt == machine.key().attempt)
 }
 
 /// The hosts that have sent a heartbeat since the record was written, and still do.

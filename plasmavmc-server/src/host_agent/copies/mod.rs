@@ -21,6 +21,7 @@ mod stamps;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -79,6 +80,8 @@ enum KeeperError {
     SamePool(PoolName),
     #[error("pool {0} was restored from a backup, or replaced: its copies are given up first")]
     Restored(PoolName),
+    #[error("its QEMU was not started for a replica: restart the VM once")]
+    NeedsRestart,
     #[error("{0}")]
     Peer(String),
 }
@@ -107,6 +110,10 @@ impl Parts {
         let revision = commit(&*self.kv, write).await?.revision;
         self.cache.reached(revision, SEEN_WITHIN).await?;
         Ok(revision)
+    }
+
+    fn directory_of(&self, vm: VmId) -> PathBuf {
+        self.provisioner.kvm.vms.join(vm.to_string())
     }
 
     /// The user and group that QEMU and the programs of replicas run as.

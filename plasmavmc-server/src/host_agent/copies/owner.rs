@@ -9,12 +9,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use plasmavmc_core::copies::Known;
 use plasmavmc_core::copies::owner::{self, Action, Guest, JoinStep};
+use plasmavmc_core::copies::{Known, record};
 use plasmavmc_kvm::copies::{Copies, CopiesError, ReplicaName};
-use plasmavmc_kvm::machine::{Machine, Phase};
+use plasmavmc_kvm::machine::{Machine, MachineError, MachineState, Phase, Plug};
 use plasmavmc_kvm::qmp::QmpError;
-use plasmavmc_types::{CopiesEpoch, CopyState, HaPolicy, HostId, PauseCause, QemuRunState, VmSpec};
+use plasmavmc_types::{CopiesEpoch, CopyState, Disk, HaPolicy, HostId, PauseCause, QemuRunState, VmSpec};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -92,8 +92,10 @@ pub(super) struct Running {
     shared: Arc<Shared>,
     machine: Machine,
     copies: Copies,
-    /// As QEMU was started.
+    /// As QEMU has it.
     spec: Arc<VmSpec>,
+    /// A disk that could not grow to this size, and why. The replica must not stay away because of it.
+    not_grown: Option<(Disk, String)>,
     patience: Duration,
     members: BTreeMap<HostId, Member>,
     joining: Option<Joining>,
@@ -111,6 +113,11 @@ pub(super) struct Running {
     delays_end: Option<OwnedMutexGuard<()>>,
 }
 
+/// Whether the guest can be paused for a change: one that starts or stops must not be.
+pub(super) fn is_steady(state: &MachineState) -> bool {
+    matches!(state.phase, Phase::Running | Phase::Paused(PauseCause::Asked)) && state.action.is_none()
+}
+
 impl Running {
     /// Connects to a QEMU that was just started, or that an earlier server has left.
     pub async fn connect(
@@ -119,7 +126,7 @@ impl Running {
         known: &Known<'_>,
         machine: &Machine,
     ) -> Result<Self, KeeperError> {
-        let directory = parts.provisioner.kvm.vms.join(known.vm.to_string());
+        let directory = parts.directory_of(known.vm);
         let spec = Arc::clone(&machine.state().borrow().spec);
         let copies = Copies::connect(&directory, &spec, parts.user()).await?;
         let has_failed_disk = Arc::<AtomicBool>::default();
@@ -134,6 +141,7 @@ impl Running {
             machine: machine.clone(),
             copies,
             spec,
+            not_grown: None,
             patience: Duration::from_millis(SILENT_HEARTBEATS * known.view.timings().heartbeat_ms),
             members: BTreeMap::new(),
             joining: None,
@@ -181,8 +189,10 @@ impl Running {
         Ok(())
     }
 
+    /// Whether this is still about that machine and its disks. Otherwise the keeper connects anew.
     pub fn belongs_to(&self, machine: Option<&Machine>) -> bool {
-        machine.is_some_and(|machine| machine.key() == self.machine.key()) && !self.copies.is_closed()
+        let has_grown = record::growing(&self.spec, &self.machine.state().borrow().spec).is_some();
+        machine.is_some_and(|machine| machine.key() == self.machine.key()) && !self.copies.is_closed() && !has_grown
     }
 
     pub async fn close(self) {
@@ -198,7 +208,8 @@ impl Running {
     }
 
     pub fn problem(&self) -> Option<String> {
-        self.failures.values().next().map(|failure| failure.text.clone())
+        let failure = self.failures.values().next().map(|failure| &failure.text);
+        failure.or(self.not_grown.as_ref().map(|(_, why)| why)).cloned()
     }
 
     fn names(&self) -> Vec<ReplicaName> {
@@ -217,17 +228,45 @@ impl Running {
 
     /// The hosts that cannot begin or finish a join now.
     pub fn unfit(&self, known: &Known<'_>) -> BTreeSet<HostId> {
-        let state = self.machine.state().borrow().clone();
-        // A guest that starts or stops must not be paused in the middle of it.
-        let is_steady =
-            matches!(state.phase, Phase::Running | Phase::Paused(PauseCause::Asked)) && state.action.is_none();
+        let can_join = is_steady(&self.machine.state().borrow()) && self.growing(known).is_none();
         let waits = |host: &HostId| {
             self.failures
                 .get(host)
                 .is_some_and(|failure| failure.until > Instant::now())
         };
         let hosts = known.copies.value.copies.keys().copied();
-        hosts.filter(|host| !is_steady || waits(host)).collect()
+        hosts.filter(|host| !can_join || waits(host)).collect()
+    }
+
+    /// The disk that is to grow now.
+    fn growing<'a>(&self, known: &Known<'a>) -> Option<&'a Disk> {
+        let is_refused = |disk: &Disk| self.not_grown.as_ref().is_some_and(|(refused, _)| refused == disk);
+        let disk = record::growing(&self.spec, known.spec()?).filter(|disk| !is_refused(disk));
+        disk.filter(|_| is_steady(&self.machine.state().borrow()))
+    }
+
+    /// Takes the next step to grow a disk, if there is one. QEMU does not resize a disk that has replicas: they leave,
+    /// and grow when they join again.
+    pub async fn grow(&mut self, known: &Known<'_>) -> Result<bool, KeeperError> {
+        let Some(disk) = self.growing(known) else {
+            return Ok(false);
+        };
+        self.end_join(None);
+        if !self.members.is_empty() {
+            self.members.values_mut().for_each(|member| member.watch = None);
+            return Ok(true);
+        }
+        self.tidy().await?;
+        let (name, size_mb) = (disk.name.clone(), disk.size_mb);
+        self.not_grown = match self.machine.plug(Plug::ResizeDisk { name, size_mb }).await {
+            Ok(()) => None,
+            Err(error @ (MachineError::Busy { .. } | MachineError::NotNow { .. })) => return Err(error.into()),
+            Err(error) => {
+                let why = format!("disk {} grows only at the next start: {}", disk.name, chain(&error));
+                Some((disk.clone(), why))
+            }
+        };
+        Ok(true)
     }
 
     pub fn observe(&mut self, known: &Known<'_>) -> owner::Qemu {

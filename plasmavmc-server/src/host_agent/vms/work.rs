@@ -122,7 +122,7 @@ pub async fn start(
     let started = async {
         let is_replicated = keepers.before_start(&start).await?;
         let (_room, mut plan) = in_turn(&provisioner, &room, &start, provisioner.plan(&start)).await?;
-        plan.placed.copies = is_replicated;
+        plan.placed.copies |= is_replicated;
         let launched = failpoint::LAUNCH.around(launch(&provisioner.kvm, plan)).await;
         launched.map_err(StartError::from)
     };

@@ -1,7 +1,7 @@
 //! Faults that aim at the two copies of one VM. Each is injected, held for a while, and repaired.
 
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use super::super::strikes::{Fault as HostFault, Striker};
 use super::super::{leader, signal};
-use super::{daemons, file_of, hosts_of};
+use super::{PROTECTED_WITHIN, daemons, file_of, hosts_of};
 
 const SERVER: &str = "plasmavmc-server";
 
@@ -32,6 +32,8 @@ pub enum Fault {
     /// Between the two hosts only: both still reach the store.
     LinkCut,
     LinkOneWay,
+    /// The owner sends less than its guests write.
+    SlowLink,
     OwnerCutOff,
     ReplicaWriteErrors,
     OwnerWriteErrors,
@@ -41,12 +43,14 @@ pub enum Fault {
     LeaderKilledInJoin,
     PowerCutInJoin,
     StopAndStart,
+    /// The disk grows, and one of the two servers may be killed meanwhile.
+    Grow,
     /// One of the faults of `torture ha` that cut no power.
     OfAnyHost,
 }
 
 impl Fault {
-    pub const ALL: [Self; 18] = [
+    pub const ALL: [Self; 20] = [
         Self::OwnerPowerCut,
         Self::ReplicaPowerCut,
         Self::BothPowerCut,
@@ -56,6 +60,7 @@ impl Fault {
         Self::DaemonStopped,
         Self::LinkCut,
         Self::LinkOneWay,
+        Self::SlowLink,
         Self::OwnerCutOff,
         Self::ReplicaWriteErrors,
         Self::OwnerWriteErrors,
@@ -64,6 +69,7 @@ impl Fault {
         Self::LeaderKilledInJoin,
         Self::PowerCutInJoin,
         Self::StopAndStart,
+        Self::Grow,
         Self::OfAnyHost,
     ];
 
@@ -173,6 +179,13 @@ impl Striker<'_> {
                 client.stop(&vm.id, false).await?;
                 client.start(&vm.id).await?;
             }
+            Fault::SlowLink => {
+                let slow = "qdisc add dev eth0 root tbf rate 400kbit burst 16k latency 300ms";
+                self.type_on(owner, Path::new("tc"), slow).await?;
+                self.hold_for(2000..8000).await;
+                self.type_on(owner, Path::new("tc"), "qdisc del dev eth0 root").await?;
+            }
+            Fault::Grow => self.grow(vm, [owner, replica]).await?,
             Fault::OfAnyHost => {
                 let fault = OF_ANY_HOST[self.random.random_range(0..OF_ANY_HOST.len())];
                 self.strike(fault).await?;
@@ -185,6 +198,24 @@ impl Striker<'_> {
             }
         }
         Ok(())
+    }
+
+    async fn type_on(&self, host: usize, program: &Path, line: &str) -> Result<()> {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let (is_done, said) = self.cluster.runs(host, program, &words, PROTECTED_WITHIN).await?;
+        ensure!(is_done, "{line}: {said}");
+        Ok(())
+    }
+
+    async fn grow(&mut self, vm: &Vm, hosts: [usize; 2]) -> Result<()> {
+        let disks = vm.spec.iter().flat_map(|spec| &spec.disks);
+        let size_mb: u64 = disks.map(|disk| disk.size_mb).sum();
+        let line = format!("vm update {} --size {}M", vm.name, size_mb + 1);
+        self.type_on(hosts[0], &self.cluster.programs().cli, &line).await?;
+        match hosts.get(self.random.random_range(0..=hosts.len())) {
+            Some(host) => self.kill(*host, &[SERVER], Duration::ZERO).await,
+            None => Ok(()),
+        }
     }
 
     async fn strike_join(&mut self, fault: Fault, owner: usize, replica: usize) -> Result<()> {
