@@ -3,17 +3,20 @@
 
 use std::time::Duration;
 
-use plasmavmc_types::{AgentPolicy, PauseCause};
+use plasmavmc_types::{AgentPolicy, PauseCause, QemuRunState};
 use serde_json::json;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::error::MachineError;
-use super::hands::Hands;
-use super::{Action, Phase, patience};
+use super::hands::{Hands, query_status};
+use super::{Action, NotNow, Phase, patience};
 use crate::qga::ShutdownMode;
+use crate::runtime::RuntimeDirectory;
 
 /// A guest that is still booting does not notice its power button, so it is pressed again.
 const PRESS_EVERY: Duration = Duration::from_secs(5);
+/// A change of replicas takes some of these.
+const PAUSE_AGAIN: Duration = Duration::from_millis(20);
 
 /// Lets the guest execute, for the first time or again.
 pub async fn cont(hands: &Hands, action: Action) -> Result<(), MachineError> {
@@ -42,8 +45,25 @@ async fn announce(hands: &Hands, action: Action) {
     }
 }
 
-pub async fn pause(hands: &Hands) -> Result<(), MachineError> {
-    hands.command(Action::Pause, "stop", json!({})).await?;
+/// A guest that stands still for a change of its replicas, or after a failed write, is about to be resumed. That would
+/// undo the pause, so this waits until it executes again.
+pub async fn pause(hands: &Hands, directory: &RuntimeDirectory) -> Result<(), MachineError> {
+    let (qmp, deadline) = (hands.qmp(Action::Pause)?, Instant::now() + patience::DISK_COMMAND);
+    loop {
+        let pausing = timeout_at(deadline, hands.channels.pausing.lock()).await;
+        if pausing.is_err() || Instant::now() >= deadline {
+            let (action, reason) = (Action::Pause, NotNow::WaitsForDisk);
+            return Err(MachineError::NotNow { action, reason });
+        }
+        if !directory.is_marked_halted() {
+            hands.command(Action::Pause, "stop", json!({})).await?;
+            if query_status(qmp, patience::COMMAND).await? != QemuRunState::IoError {
+                break;
+            }
+        }
+        drop(pausing);
+        sleep(PAUSE_AGAIN).await;
+    }
     hands
         .wait_until(patience::COMMAND, |state| state.phase != Phase::Running)
         .await;

@@ -51,7 +51,7 @@ pub(super) async fn carry_out(hands: Hands, work: Work, mut ledger: Ledger) -> O
         Work::Stop { within, .. } => nothing(act::stop(&hands, within).await),
         Work::Reboot { within, .. } => nothing(act::reboot(&hands, within).await),
         Work::Reset => nothing(act::reset(&hands).await),
-        Work::Pause => nothing(act::pause(&hands).await),
+        Work::Pause => nothing(act::pause(&hands, &ledger.directory).await),
         Work::Resume => nothing(act::cont(&hands, Action::Resume).await),
         Work::Kill if is_off => nothing(act::finish(&hands, Action::Finish).await),
         Work::Kill => nothing(act::kill(&hands).await),

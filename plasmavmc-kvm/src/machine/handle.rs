@@ -141,6 +141,12 @@ impl Machine {
         Arc::clone(&self.channels.end).try_lock_owned().ok()
     }
 
+    /// Keeps a user's pause from beginning until the result is dropped. For those who stop and resume the guest over
+    /// another monitor.
+    pub async fn delay_pause(&self) -> OwnedMutexGuard<()> {
+        Arc::clone(&self.channels.pausing).lock_owned().await
+    }
+
     /// Lets the guest execute for the first time.
     pub async fn cont(&self) -> Result<(), MachineError> {
         self.order(Work::Cont).await.map(drop)

@@ -31,6 +31,8 @@ pub struct Channels {
     pub(super) screen: PathBuf,
     /// QEMU stays for a moment after its guest has powered off, while somebody holds this.
     pub(super) end: Arc<Mutex<()>>,
+    /// Held while a user's pause, or a change of replicas, stops or resumes the guest.
+    pub(super) pausing: Arc<Mutex<()>>,
 }
 
 impl Channels {
@@ -77,6 +79,7 @@ impl Channels {
             telemetry: Telemetry::listen(&directory.path().join(file::PLASMA_AGENT_SOCKET), vm, owner)?,
             screen: directory.path().join(file::VNC_SOCKET),
             end: Arc::default(),
+            pausing: Arc::default(),
         })
     }
 }

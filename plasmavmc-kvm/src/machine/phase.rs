@@ -116,6 +116,8 @@ pub enum NotNow {
     Broken,
     #[error("its guest is asleep or its state is being written: it goes on by itself")]
     Asleep,
+    #[error("its guest waits for a disk or a replica")]
+    WaitsForDisk,
     #[error("it is being stopped")]
     Stopping,
     #[error("it is being rebooted")]

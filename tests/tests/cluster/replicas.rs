@@ -6,7 +6,9 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use plasmavmc_proto::api::{CreateVmRequest, DiskFormat, HaPolicy, Host, Vm, host, vm::State};
+use plasmavmc_proto::api::{
+    CreateVmRequest, DiskFormat, HaPolicy, Host, PauseVmRequest, ResumeVmRequest, Vm, host, vm::State,
+};
 use plasmavmc_tests::cluster::ha::replicas::{
     Journal, PROTECTED_WITHIN, compare, daemons, file_of, hosts_of, in_sync, is_protected, journaling, until_protected,
 };
@@ -99,6 +101,33 @@ fn a_host_dies_and_its_vm_goes_on_with_every_write_on_the_other_one() {
         client.delete(&id, true).await?;
         for host in [owner, replica] {
             ensure!(files_of(cluster, host, &vm)?.is_empty() && daemons(cluster, host).is_empty());
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_pause_is_not_undone_by_a_replica_that_leaves_or_joins() {
+    with_a_witness(async |cluster, client| {
+        let id = client.running(journaling("db", DiskFormat::Raw)?).await?.id;
+        Journal::of(cluster, &id).writes().await?;
+        for after_ms in (0..400).step_by(20) {
+            let (_, replica) = hosts_of(cluster, &until_protected(&client, &id).await?)?;
+            daemons(cluster, replica)
+                .into_iter()
+                .try_for_each(|pid| signal(pid, Signal::KILL))?;
+            // Each round meets another moment of the change.
+            tokio::time::sleep(Duration::from_millis(after_ms)).await;
+            let (id, wait, request_id) = (id.clone(), true, String::new());
+            let pause = PauseVmRequest { id, wait, request_id };
+            // It is refused while the failed write has paused the guest.
+            let paused = client.vms().pause_vm(pause.clone()).await;
+            let vm = client.get(&pause.id).await?;
+            if paused.is_ok_and(|it| it.get_ref().step == "done") {
+                ensure!(vm.state() == State::Paused, "after {after_ms} ms: {vm:?}");
+                let PauseVmRequest { id, wait, request_id } = pause;
+                client.vms().resume_vm(ResumeVmRequest { id, wait, request_id }).await?;
+            }
         }
         Ok(())
     });

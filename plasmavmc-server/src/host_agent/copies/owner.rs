@@ -408,6 +408,7 @@ impl Running {
     }
 
     pub async fn carry_out(&mut self, known: &Known<'_>, action: &Action) -> Result<(), KeeperError> {
+        let _delays_pause = self.machine.delay_pause().await;
         let done = match *action {
             Action::Kill => return Ok(self.machine.kill().await?),
             Action::Attach(host) => self.attach(known, host).await,

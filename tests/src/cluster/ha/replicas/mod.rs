@@ -108,6 +108,7 @@ pub async fn compare(cluster: &HostedCluster, client: &Client, vm: &Vm, journal:
     let after = client.get(&vm.id).await?;
     let PauseVmRequest { id, wait, request_id } = pause;
     client.vms().resume_vm(ResumeVmRequest { id, wait, request_id }).await?;
+    ensure!(after.state() == State::Paused, "it has not stayed paused: {after:?}");
     let lacks = |content: &Vec<u8>, number: u64| {
         let record = &content[(number % RECORDS) as usize * RECORD_BYTES..][..RECORD_BYTES];
         let found = String::from_utf8_lossy(record);
