@@ -102,7 +102,7 @@ pub(super) fn write_machine(
             ("threads", "1"),
         ],
     );
-    arguments.keyed("-m", &[("size", &format!("{}M", spec.memory_mb))]);
+    arguments.keyed("-m", &[("size", &memory_size(spec, host.accelerator))]);
     arguments.keyed("-rtc", &[("base", "utc"), ("driftfix", "slew")]);
     // A guest that suspended itself would look like one that hangs.
     let power = match spec.machine.family() {
@@ -117,6 +117,15 @@ pub(super) fn write_machine(
     spec.direct_boot
         .as_ref()
         .map_or(Ok(()), |boot| write_kernel(boot, arguments))
+}
+
+/// Under TCG, QEMU 7.2 misses writes of the guest during a live migration if the size of the memory is a multiple of
+/// 256 KiB: the guest goes on with damaged memory. With any other size, it tracks them page by page.
+fn memory_size(spec: &VmSpec, accelerator: Accelerator) -> String {
+    match accelerator {
+        Accelerator::Kvm => format!("{}M", spec.memory_mb),
+        Accelerator::Tcg => format!("{}K", spec.memory_mb * 1024 + 8),
+    }
 }
 
 fn write_flash(secure_boot: bool, host: &HostFacts, placed: &Placed, arguments: &mut Arguments) -> Result<(), Refused> {
