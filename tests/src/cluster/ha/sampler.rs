@@ -169,7 +169,9 @@ fn vm_of(pid: u32, below: &std::path::Path) -> Option<String> {
     }
     let directory = std::fs::read_link(format!("/proc/{pid}/cwd")).ok()?;
     // The directory as the host sees it, which may be another mount; its last component is the VM.
-    let is_ours = directory.starts_with(below) || directory.parent()?.ends_with("vms");
+    let is_in_a_lab = below.parent().is_some_and(|labs| directory.starts_with(labs));
+    // Another lab may migrate a VM, which then has two processes.
+    let is_ours = directory.starts_with(below) || !is_in_a_lab && directory.parent()?.ends_with("vms");
     let vm = directory.file_name()?.to_str()?.to_owned();
     is_ours.then_some(vm)
 }
