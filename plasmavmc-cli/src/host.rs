@@ -1,17 +1,20 @@
 //! `plasmavmc host` and `plasmavmc pool`.
 
+use std::cmp::Reverse;
 use std::time::{Duration, Instant};
 
+use futures::{StreamExt, stream};
 use plasmavmc_proto::api::prepare_host_shutdown_request::Vms;
 use plasmavmc_proto::api::{
-    ActivateHostRequest, DrainHostRequest, GetHostRequest, Host, ListHostsRequest, ListVmsRequest, Pool,
-    PredictHostLossRequest, PrepareHostShutdownRequest, host, vm,
+    ActivateHostRequest, DrainHostRequest, GetHostRequest, Host, ListHostsRequest, ListVmsRequest, MigrateVmRequest,
+    Pool, PredictHostLossRequest, PrepareHostShutdownRequest, Vm, host, vm,
 };
+use tokio::sync::Mutex;
 
 use crate::args::{HostCommand, LeavingVms, PoolCommand};
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::progress::StepLine;
+use crate::progress::{self, StepLine};
 use crate::show::{fates_table, host_text, hosts_table, pools_table};
 
 /// Extra time until killed VMs are gone and the cluster knows it.
@@ -31,17 +34,19 @@ pub async fn run(context: &Context, command: HostCommand) -> Result<(), Failure>
             let doing = format!("look at host {host}");
             show(context, &client.ask(&doing, GetHostRequest { id: host }).await?)
         }
-        HostCommand::Drain { host, maintenance } => {
+        HostCommand::Drain {
+            host,
+            maintenance,
+            parallel,
+            no_migrate,
+        } => {
             let doing = format!("drain host {host}");
-            let host = client.ask(&doing, DrainHostRequest { id: host, maintenance }).await?;
-            show(context, &host)?;
-            if host.vms > 0 {
-                context.screen.note(&format!(
-                    "VMs that run stay until they are stopped: plasmavmc vm list --host {}",
-                    host.name
-                ));
+            let mut host = client.ask(&doing, DrainHostRequest { id: host, maintenance }).await?;
+            if !no_migrate {
+                migrate_all(context, &host.name, parallel).await?;
+                host = wait_until_empty(context, host, Duration::ZERO).await?;
             }
-            Ok(())
+            show(context, &host)
         }
         HostCommand::PrepareShutdown {
             host,
@@ -114,6 +119,55 @@ async fn prepare_shutdown(
     show(context, &host)
 }
 
+/// Migrates the VMs of a host, and says what has become of each. Fails if one stays.
+async fn migrate_all(context: &Context, host: &str, parallel: u8) -> Result<(), Failure> {
+    let begun = Instant::now();
+    let mut vms = vms_on(context, host).await?;
+    vms.sort_by_key(|vm| Reverse(vm.spec.as_ref().map(|spec| spec.priority)));
+    let (all, mut line) = (vms.len(), StepLine::new(&context.screen));
+    let turn = Mutex::new(());
+    let migrations = stream::iter(vms).map(async |vm| (migrate(context, &vm, &turn).await, vm.name));
+    let mut migrations = migrations.buffer_unordered(parallel.into());
+    let mut staying = Vec::new();
+    for left in (1..=all).rev() {
+        line.say(format!("migrating the VMs of {host}: {left} of {all} left"));
+        let Some((outcome, name)) = migrations.next().await else {
+            break;
+        };
+        let text = match outcome {
+            Ok(step) => format!("{name}: {step}"),
+            Err(failure @ Failure::Interrupted { .. }) => return Err(failure),
+            Err(failure) => {
+                staying.push(name);
+                failure.to_string()
+            }
+        };
+        line.above(|| context.screen.note(&text));
+    }
+    if staying.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::StillThere {
+        host: host.to_owned(),
+        vms: staying,
+        waited: begun.elapsed(),
+    })
+}
+
+/// Returns the last step of the migration.
+async fn migrate(context: &Context, vm: &Vm, turn: &Mutex<()>) -> Result<String, Failure> {
+    let request = MigrateVmRequest {
+        id: vm.id.clone(),
+        request_id: context.request_id_for(&vm.name),
+        ..MigrateVmRequest::default()
+    };
+    // One begins after the other, so that the choice of its host knows where the others go.
+    let turn = turn.lock().await;
+    let operation = context.client.ask(&format!("migrate {}", vm.name), request).await?;
+    drop(turn);
+    Ok(progress::to_end_silently(context, operation).await?.step)
+}
+
 /// Waits until no VM is left on a host: the VM list shows none there that may run, and the host's own heartbeat
 /// confirms it.
 async fn wait_until_empty(context: &Context, mut host: Host, within: Duration) -> Result<Host, Failure> {
@@ -121,7 +175,8 @@ async fn wait_until_empty(context: &Context, mut host: Host, within: Duration) -
     let mut line = StepLine::new(&context.screen);
     let doing = format!("see what is left on host {}", host.name);
     loop {
-        let left = vms_on(context, &host.name).await?;
+        let left = vms_on(context, &host.name).await?.into_iter();
+        let left: Vec<String> = left.map(|vm| vm.name).collect();
         host = context
             .client
             .ask(&doing, GetHostRequest { id: host.id.clone() })
@@ -143,8 +198,8 @@ async fn wait_until_empty(context: &Context, mut host: Host, within: Duration) -
     }
 }
 
-/// The names of the VMs that may still run on a host.
-async fn vms_on(context: &Context, host: &str) -> Result<Vec<String>, Failure> {
+/// The VMs that may still run on a host.
+async fn vms_on(context: &Context, host: &str) -> Result<Vec<Vm>, Failure> {
     use vm::State;
     let live = [
         State::Starting,
@@ -152,6 +207,7 @@ async fn vms_on(context: &Context, host: &str) -> Result<Vec<String>, Failure> {
         State::Paused,
         State::Frozen,
         State::Stopping,
+        State::Migrating,
         State::Unknown,
     ];
     let mut request = ListVmsRequest {
@@ -159,13 +215,13 @@ async fn vms_on(context: &Context, host: &str) -> Result<Vec<String>, Failure> {
         states: live.map(i32::from).to_vec(),
         ..ListVmsRequest::default()
     };
-    let mut names = Vec::new();
+    let mut vms = Vec::new();
     loop {
         let doing = format!("list the VMs of host {host}");
         let page = context.client.ask(&doing, request.clone()).await?;
-        names.extend(page.vms.into_iter().map(|vm| vm.name));
+        vms.extend(page.vms);
         if page.next_page_token.is_empty() {
-            return Ok(names);
+            return Ok(vms);
         }
         request.page_token = page.next_page_token;
     }

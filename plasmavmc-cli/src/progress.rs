@@ -47,15 +47,27 @@ pub async fn finish(
 
 /// Waits until the operation has succeeded. Any other end is a failure.
 pub async fn to_end(context: &Context, operation: Operation) -> Result<Operation, Failure> {
+    to_end_with(context, operation, StepLine::new(&context.screen)).await
+}
+
+/// The same without its steps, for one of several operations.
+pub async fn to_end_silently(context: &Context, operation: Operation) -> Result<Operation, Failure> {
+    let line = StepLine {
+        spinner: None,
+        template: "",
+        speaks: false,
+        shown: String::new(),
+    };
+    to_end_with(context, operation, line).await
+}
+
+async fn to_end_with(context: &Context, operation: Operation, mut line: StepLine) -> Result<Operation, Failure> {
     let begun = Instant::now();
     let limit = context.timeout.unwrap_or_else(|| limit_of(&operation));
     let mut last = operation;
-    let outcome = {
-        let mut line = StepLine::new(&context.screen);
-        tokio::select! {
-            outcome = tokio::time::timeout(limit, watch(context, &mut last, &mut line)) => outcome.ok(),
-            _ = tokio::signal::ctrl_c() => Some(Err(Failure::Interrupted { operation: None })),
-        }
+    let outcome = tokio::select! {
+        outcome = tokio::time::timeout(limit, watch(context, &mut last, &mut line)) => outcome.ok(),
+        _ = tokio::signal::ctrl_c() => Some(Err(Failure::Interrupted { operation: None })),
     };
     match outcome {
         None => Err(Failure::StillRunning {
@@ -177,6 +189,14 @@ impl StepLine {
         }
         spinner.set_length(progress.total_bytes);
         spinner.set_position(progress.done_bytes);
+    }
+
+    /// Lets something else print, above the line.
+    pub fn above(&self, print: impl FnOnce()) {
+        match &self.spinner {
+            Some(spinner) => spinner.suspend(print),
+            None => print(),
+        }
     }
 
     /// Prints the text, unless it was the last one printed.

@@ -1,4 +1,4 @@
-//! Cancels an operation that has not begun yet.
+//! Cancels an operation that has not begun yet, or a migration before its commit.
 //!
 //! Must never: leave a VM wanted on after its start was cancelled, so that it starts later without the user's
 //! knowledge.
@@ -7,6 +7,7 @@ use plasmavmc_types::{ObservedState, Operation, OperationKind, OperationState, P
 
 use crate::code::Code;
 use crate::lifecycle::{Rejection, refusal};
+use crate::migration;
 use crate::stored::Key;
 use crate::transaction::Transaction;
 use crate::view::{Stored, VmView};
@@ -15,6 +16,13 @@ use crate::view::{Stored, VmView};
 /// is wanted off from then on.
 pub fn cancel(operation: &Stored<Operation>, vm: Option<&VmView>, now_ms: u64) -> Result<Transaction, Rejection> {
     let Operation { id, kind, vm_name, .. } = &operation.value;
+    let migration = vm.and_then(|vm| vm.migration.as_ref());
+    if let Some(migration) = migration.filter(|migration| migration.value.operation == *id) {
+        let cancelled = operation
+            .value
+            .moved(OperationState::Cancelled, "the VM stays where it is", now_ms);
+        return Ok(migration::delete(operation.value.vm, migration).replace_operation(operation, cancelled));
+    }
     let why_not = match operation.value.state {
         _ if *kind == OperationKind::Delete => Some("cannot be taken back".to_owned()),
         OperationState::Pending => None,

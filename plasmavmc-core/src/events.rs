@@ -67,6 +67,7 @@ pub fn of(view: &ClusterView, changed: Changed<'_>) -> Option<Event> {
         Changed::Audit(_, _, after) => Some(of_call(view, after?)),
         Changed::Config(..)
         | Changed::Heartbeat(..)
+        | Changed::Migration(..)
         | Changed::PoolStamps(..)
         | Changed::Name(..)
         | Changed::Number(..)
@@ -170,6 +171,12 @@ fn agent_event(name: &str, before: Option<&VmStatus>, after: &VmStatus) -> Optio
 
 /// Whether the loss of one host would now cost data.
 fn of_copies(view: &ClusterView, vm: VmId, before: &Copies, after: &Copies) -> Option<Event> {
+    // The copy that a migration makes is no protection that anybody has asked for.
+    view.vms
+        .get(&vm)?
+        .record
+        .as_ref()
+        .filter(|record| record.value.spec().copies > 1)?;
     let in_set = |copies: &Copies| -> Vec<HostId> {
         let copies = copies.copies.iter().filter(|(_, copy)| copy.state == CopyState::In);
         copies.map(|(host, _)| *host).collect()

@@ -53,6 +53,7 @@ pub mod exposed;
 pub mod ha;
 pub mod lifecycle;
 pub mod liveness;
+pub mod migration;
 pub mod opened;
 pub mod originals;
 pub mod placement;

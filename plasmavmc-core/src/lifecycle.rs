@@ -12,6 +12,7 @@
 //!  reset     refused  refused   goes      goes      refused   refused   refused  waits
 //!  pause     refused  refused   goes      is so     refused   refused   refused  waits
 //!  resume    refused  refused   is so     goes      refused   refused   refused  waits
+//!  migrate   refused  refused   goes      refused   refused   refused   refused  refused
 //!  delete    goes     refused   refused   refused   refused   goes      goes     refused
 //!   force    goes      goes     goes      goes      goes      goes      goes     waits
 //! ```
@@ -40,7 +41,7 @@ const MOST_OPEN: usize = 100;
 pub struct Admission {
     /// The new record, if the desired state changes.
     pub record: Option<VmRecord>,
-    /// Done, if the VM is in the requested state already; otherwise pending.
+    /// Done, if the VM is in the requested state already; running for a migration; otherwise pending.
     pub state: OperationState,
     /// The current step of the operation, for people.
     pub step: String,
@@ -165,6 +166,8 @@ fn admit_with(
             return Err(refusal(Code::FailedPrecondition, reason, message));
         }
         Verdict::IsSo(step) => (OperationState::Done, step.to_owned()),
+        // Its hosts follow the record of the migration. None of them takes the operation first.
+        Verdict::Goes if kind == OperationKind::Migrate => (OperationState::Running, String::new()),
         Verdict::Goes => (OperationState::Pending, String::new()),
         Verdict::Joins => (OperationState::Pending, shown.reason.clone()),
         Verdict::Waits => (OperationState::Pending, format!("waits: {}", shown.reason)),
@@ -187,7 +190,10 @@ pub fn verdict(kind: OperationKind, state: VmState) -> Verdict {
     match (kind, state) {
         (Kind::Delete | Kind::Create, State::Unknown | State::Frozen) => Verdict::Waits,
         (Kind::Delete | Kind::Create, _) => Verdict::Goes,
+        (Kind::Migrate, State::Unknown | State::Frozen) => Verdict::Refused("VM_UNKNOWN", "wait for its host"),
+        (Kind::Migrate, State::Paused) => Verdict::Refused("VM_PAUSED", "resume it first"),
         (_, State::Unknown | State::Frozen) => Verdict::Waits,
+        (Kind::Stop { force: true }, State::Migrating) => Verdict::Goes,
         (_, State::Migrating) => Verdict::Refused("VM_MIGRATING", "wait until it has arrived"),
 
         (Kind::Start, State::Pending | State::Starting) => Verdict::Joins,
@@ -264,7 +270,7 @@ fn refuse_conflict(
     let stands_in_the_way = |operation: &&&Stored<Operation>| {
         let under_way = operation.value.kind;
         let is_overtaken = pulls_plug && under_way != kind;
-        under_way.is_order() && !is_overtaken
+        (under_way.is_order() || under_way == OperationKind::Migrate) && !is_overtaken
     };
     let Some(other) = open.iter().find(stands_in_the_way).map(|operation| &operation.value) else {
         return Ok(());
@@ -320,6 +326,8 @@ pub const fn patience_ms(kind: OperationKind) -> u64 {
         OperationKind::Create | OperationKind::Start | OperationKind::Delete => 300_000,
         OperationKind::Stop { force: false } | OperationKind::Reboot => 120_000,
         OperationKind::Restart { .. } => 300_000,
+        // Enough for 2 TB of disks at 1 Gbit/s. One that makes no progress ends by itself.
+        OperationKind::Migrate => 6 * 3_600_000,
         OperationKind::Stop { force: true } | OperationKind::Reset | OperationKind::Pause | OperationKind::Resume => {
             60_000
         }

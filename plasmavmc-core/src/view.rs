@@ -8,9 +8,9 @@ use std::num::NonZeroU16;
 
 use plasmavmc_types::{
     BridgeName, CardName, Copies, Decision, Departure, Environment, Heartbeat, HostFacts, HostId, HostName, HostRecord,
-    Image, ImageDigest, ImageName, Job, Network, NetworkAddress, NetworkKind, NicNetwork, Operation, OperationId,
-    Placement, PoolStamps, RequestId, Session, ShortName, Timings, TokenId, UserName, VmId, VmName, VmNumber, VmRecord,
-    VmRef, VmStatus,
+    Image, ImageDigest, ImageName, Job, Migration, Network, NetworkAddress, NetworkKind, NicNetwork, ObservedState,
+    Operation, OperationId, Placement, PoolStamps, RequestId, Session, ShortName, Timings, TokenId, UserName, VmId,
+    VmName, VmNumber, VmRecord, VmRef, VmStatus,
 };
 
 use crate::audit::AuditRecord;
@@ -43,9 +43,34 @@ pub struct VmView {
     pub status: Option<Stored<VmStatus>>,
     /// Only if the disks are replicated.
     pub copies: Option<Stored<Copies>>,
+    pub migration: Option<Stored<Migration>>,
 }
 
 impl VmView {
+    /// Whether the VM is placed on this host, or is on its way there.
+    pub fn concerns(&self, host: HostId) -> bool {
+        let is_placed = self.placement.as_ref().is_some_and(|at| at.value.host == host);
+        is_placed || self.migration_to(host).is_some()
+    }
+
+    /// The migration, unless the VM was placed anew since it began.
+    pub fn current_migration(&self) -> Option<&Stored<Migration>> {
+        let placement = self.placement.as_ref()?;
+        let migration = self.migration.as_ref()?;
+        (migration.value.from.placement == placement.value).then_some(migration)
+    }
+
+    pub fn migration_to(&self, host: HostId) -> Option<&Stored<Migration>> {
+        self.current_migration()
+            .filter(|migration| migration.value.to.placement.host == host)
+    }
+
+    /// Whether a migration has given the VM to its host, and the guest may not execute there yet.
+    pub fn is_arriving(&self) -> bool {
+        self.current_status()
+            .is_some_and(|status| status.value.state == ObservedState::Migrating)
+    }
+
     /// Whether the VM is leased by its current claim, so that it may be started elsewhere once its host is fenced.
     pub fn is_leased(&self) -> bool {
         self.current_status().is_some_and(|status| status.value.leased)
@@ -149,8 +174,20 @@ impl ClusterView {
             config: self.config.clone(),
             vms: self.vms.get(&vm).map(|known| (vm, known.clone())).into_iter().collect(),
             hosts: self.hosts.clone(),
+            operations: self
+                .migration_of(vm)
+                .into_iter()
+                .map(|it| (it.value.id, it.clone()))
+                .collect(),
             ..Self::default()
         }
+    }
+
+    /// The operation of a VM's migration, unless it has ended.
+    pub fn migration_of(&self, vm: VmId) -> Option<&Stored<Operation>> {
+        let migration = self.vms.get(&vm)?.migration.as_ref()?;
+        let operation = self.operations.get(&migration.value.operation);
+        operation.filter(|operation| !operation.value.is_ended())
     }
 
     /// The records of all VMs, with those that are being deleted.

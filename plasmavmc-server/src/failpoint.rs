@@ -61,6 +61,11 @@ steps! {
     KILL = "kill": "A QEMU is killed.";
     FREEZE = "freeze": "A guest is held still, since the lease is about to end.";
     THAW = "thaw": "The guard is told to let a frozen QEMU go on, with the proof at hand.";
+    RECEIVE = "migration-receive": "A QEMU is started that waits for the memory of a VM.";
+    MIGRATION = "migration-write": "A host writes how far a migration is, or gives it up.";
+    SEND = "migration-send": "The memory of a VM is sent.";
+    HAND_OVER = "migration-commit": "A VM is given to the destination of its migration.";
+    ARRIVE = "migration-arrive": "A guest goes on at the destination of its migration.";
     INHERIT = "inherit": "What runs on this host is taken over.";
     PULL = "pull": "The job that pulls an image is written down.";
     IMPORT = "import": "An image that was converted gets its name in a pool.";

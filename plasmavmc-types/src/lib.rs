@@ -17,6 +17,7 @@ mod ids;
 mod image;
 mod invalid;
 mod job;
+mod migration;
 mod name;
 mod network;
 mod operation;
@@ -45,6 +46,7 @@ pub use ids::{
 pub use image::{Image, ImageDigest, ImageName};
 pub use invalid::{Checks, Invalid, Problem};
 pub use job::{Job, Progress, Task};
+pub use migration::{Migration, MigrationSide, Receiver};
 pub use name::{HostName, LabelKey, LabelValue, PoolName, RequestId, ShortName, TokenId, UserName, VmName};
 pub use network::{Lan, Network, NetworkAddress, NetworkKind, Private, is_made_by_people};
 pub use operation::{Decision, Operation, OperationError, OperationKind, OperationState, OperationStep};

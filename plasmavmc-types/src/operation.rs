@@ -33,6 +33,8 @@ pub enum OperationKind {
     Reset,
     Pause,
     Resume,
+    /// Moves the VM to another host while it runs.
+    Migrate,
     Delete,
 }
 
@@ -47,6 +49,7 @@ impl OperationKind {
             OperationKind::Reset => "reset",
             OperationKind::Pause => "pause",
             OperationKind::Resume => "resume",
+            OperationKind::Migrate => "migrate",
             OperationKind::Delete => "delete",
         }
     }
@@ -63,12 +66,12 @@ impl OperationKind {
         matches!(self, OperationKind::Create | OperationKind::Start)
     }
 
-    /// Whether the operation is an order that the host carries out on a running QEMU. The others only change the
-    /// desired state, and end once the VM has reached it.
+    /// Whether the operation is an order that the host carries out on a running QEMU. The others change what is
+    /// stored about the VM, and end once the hosts have followed.
     pub const fn is_order(self) -> bool {
         !matches!(
             self,
-            OperationKind::Create | OperationKind::Start | OperationKind::Delete
+            OperationKind::Create | OperationKind::Start | OperationKind::Migrate | OperationKind::Delete
         )
     }
 }
@@ -198,7 +201,7 @@ mod tests {
 
     use super::*;
 
-    const ALL: [OperationKind; 11] = [
+    const ALL: [OperationKind; 12] = [
         OperationKind::Create,
         OperationKind::Start,
         OperationKind::Stop { force: false },
@@ -209,6 +212,7 @@ mod tests {
         OperationKind::Reset,
         OperationKind::Pause,
         OperationKind::Resume,
+        OperationKind::Migrate,
         OperationKind::Delete,
     ];
 

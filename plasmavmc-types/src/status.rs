@@ -31,6 +31,7 @@ pub enum ObservedState {
     Stopping,
     /// The process is gone.
     Stopped,
+    /// Its memory has arrived from another host; not executing yet.
     Migrating,
     Failed {
         reason: String,

@@ -23,8 +23,14 @@ pub enum HostCommand {
         #[arg(value_parser = parse_host)]
         host: String,
     },
-    /// Place no new VMs here, and move stopped VMs away
-    #[command(after_help = "Examples:\n  plasmavmc host drain h1\n  plasmavmc host drain h1 --maintenance")]
+    /// Move all VMs to other hosts, and place no new ones here
+    ///
+    /// Running VMs are migrated live, those with the highest priority first. The command says which ones stay and why, and
+    /// fails if there are any. After Ctrl-C, the migrations that have begun go on; run it again for the rest. `plasmavmc
+    /// host activate` ends the drain.
+    #[command(
+        after_help = "Examples:\n  plasmavmc host drain h1\n  plasmavmc host drain h1 --maintenance --parallel 4\n  plasmavmc host drain h1 --no-migrate"
+    )]
     Drain {
         /// By id or name
         #[arg(value_parser = parse_host)]
@@ -32,6 +38,12 @@ pub enum HostCommand {
         /// Stay in maintenance once it is empty
         #[arg(long)]
         maintenance: bool,
+        /// Migrate so many VMs at a time
+        #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..=16))]
+        parallel: u8,
+        /// Leave running VMs here until they are stopped
+        #[arg(long, conflicts_with = "parallel")]
+        no_migrate: bool,
     },
     /// Empty a host before a shutdown or reboot, and wait until it is empty
     ///
@@ -270,7 +282,7 @@ pub struct RemoveArgs {
     pub yes: bool,
 }
 
-fn parse_host(text: &str) -> Result<String, String> {
+pub(super) fn parse_host(text: &str) -> Result<String, String> {
     if text.trim().is_empty() {
         Err("no host is named: give an id or a name".to_owned())
     } else {

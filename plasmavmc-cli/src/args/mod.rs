@@ -38,9 +38,9 @@ pub use spec::{BoardArgs, CreateArgs, GuestArgs, PolicyArgs};
 pub use tools::{BundleArgs, DoctorArgs, EventsArgs, KvCommand, OpCommand, OpListArgs};
 pub use user::{QuotaArgs, RoleArg, UserCommand};
 pub use vm::{
-    CloneArgs, ConsoleArgs, DeleteArgs, ExplainArgs, GetArgs, ListArgs, Milestone, PowerArgs, ProxyArgs, QuickArgs,
-    RebootArgs, RecoverArgs, RestartArgs, ScreenArgs, SshArgs, StartArgs, StopArgs, UntilArgs, UpdateArgs, UsageArgs,
-    VmCommand, WaitArgs, WatchArgs,
+    CloneArgs, ConsoleArgs, DeleteArgs, ExplainArgs, GetArgs, ListArgs, MigrateArgs, Milestone, PowerArgs, ProxyArgs,
+    QuickArgs, RebootArgs, RecoverArgs, RestartArgs, ScreenArgs, SshArgs, StartArgs, StopArgs, UntilArgs, UpdateArgs,
+    UsageArgs, VmCommand, WaitArgs, WatchArgs,
 };
 pub use volume::VolumeCommand;
 

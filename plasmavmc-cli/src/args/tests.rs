@@ -127,8 +127,8 @@ fn whatever_a_vm_is_created_with_can_be_changed_by_the_same_flag() {
 #[test]
 fn a_command_that_names_no_vm_is_refused() {
     let of_a_vm = [
-        "get", "start", "stop", "reboot", "restart", "reset", "pause", "resume", "delete", "rm", "update", "console",
-        "ssh", "proxy", "screen", "explain", "clone",
+        "get", "start", "stop", "reboot", "restart", "reset", "pause", "resume", "migrate", "delete", "rm", "update",
+        "console", "ssh", "proxy", "screen", "explain", "clone",
     ];
     for command in of_a_vm {
         for line in [

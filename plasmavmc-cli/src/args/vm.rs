@@ -6,11 +6,13 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use plasmavmc_proto::api::{ExposedPort, Nic};
 
+use super::cluster::parse_host;
 use super::spec::parse_file_of_host;
 use super::{BoardArgs, CreateArgs, PolicyArgs};
 use crate::parse::{
-    Check, DiskArg, parse_allowed_ports, parse_check, parse_disk, parse_duration, parse_exposed_port, parse_image,
-    parse_label, parse_label_change, parse_nic, parse_port, parse_size_mb, parse_vm, whole_number,
+    Check, DiskArg, parse_allowed_ports, parse_bandwidth_mb, parse_check, parse_disk, parse_duration,
+    parse_exposed_port, parse_image, parse_label, parse_label_change, parse_nic, parse_port, parse_size_mb, parse_vm,
+    whole_number,
 };
 
 #[derive(Debug, Subcommand)]
@@ -64,6 +66,15 @@ pub enum VmCommand {
     /// Continue a paused VM
     #[command(after_help = "Example:\n  plasmavmc vm resume web")]
     Resume(QuickArgs),
+    /// Move a running VM to another host, without stopping it
+    ///
+    /// The guest keeps its memory, its addresses and its connections, and stands still for a fraction of a second. Disks
+    /// that the other host lacks are copied first. If anything fails, or with `plasmavmc op cancel`, the VM runs on where
+    /// it is.
+    #[command(
+        after_help = "Examples:\n  plasmavmc vm migrate web\n  plasmavmc vm migrate web h2\n  plasmavmc vm migrate web h2 --bandwidth 50M"
+    )]
+    Migrate(MigrateArgs),
     /// Continue a VM with an older replica of its disks, because the host that has all data does not come back
     ///
     /// Without --accept-loss, this only says how old the replica is. If the host comes back after all, its files are
@@ -269,6 +280,21 @@ pub struct QuickArgs {
     /// By id, vmid or name
     #[arg(value_parser = parse_vm)]
     pub vm: String,
+    #[command(flatten)]
+    pub wait: WaitArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct MigrateArgs {
+    /// By id, vmid or name
+    #[arg(value_parser = parse_vm)]
+    pub vm: String,
+    /// Where it goes [default: the host of its replica, or the best one]
+    #[arg(value_parser = parse_host)]
+    pub host: Option<String>,
+    /// Send at most so many bytes of its memory a second, such as 50M
+    #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_bandwidth_mb(Some(text)))]
+    pub bandwidth: Option<u64>,
     #[command(flatten)]
     pub wait: WaitArgs,
 }

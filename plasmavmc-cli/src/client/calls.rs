@@ -20,7 +20,7 @@ use plasmavmc_proto::api::{
     ExplainVmResponse, GetHostRequest, GetOperationRequest, GetVmRequest, Host, InitRequest, JoinRequest,
     ListHostsRequest, ListHostsResponse, ListImagesRequest, ListImagesResponse, ListNetworksRequest,
     ListNetworksResponse, ListOffersRequest, ListOffersResponse, ListOperationsRequest, ListOperationsResponse,
-    ListVmsRequest, ListVmsResponse, Network, Operation, PauseVmRequest, PredictHostLossRequest,
+    ListVmsRequest, ListVmsResponse, MigrateVmRequest, Network, Operation, PauseVmRequest, PredictHostLossRequest,
     PredictHostLossResponse, PrepareHostShutdownRequest, PullImageRequest, RebootVmRequest, RecoverVmRequest,
     RemoveHostRequest, ResetVmRequest, RestartVmRequest, ResumeVmRequest, SetTimingsRequest, SetTimingsResponse,
     StartVmRequest, StopVmRequest, UpdateNetworkRequest, UpdateVmRequest, Vm, WatchEventsRequest, WatchVmsRequest,
@@ -116,6 +116,7 @@ asks! {
     ResetVmRequest => Operation, VmServiceClient::reset_vm, request_id;
     PauseVmRequest => Operation, VmServiceClient::pause_vm, request_id;
     ResumeVmRequest => Operation, VmServiceClient::resume_vm, request_id;
+    MigrateVmRequest => Operation, VmServiceClient::migrate_vm, request_id;
     RecoverVmRequest => Vm, VmServiceClient::recover_vm;
     ExplainVmRequest => ExplainVmResponse, VmServiceClient::explain_vm;
     CheckGuestRequest => GuestHealth, GuestServiceClient::check_guest;

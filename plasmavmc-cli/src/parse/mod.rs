@@ -25,5 +25,5 @@ pub use number::whole_number;
 pub use policy::{parse_dependency, parse_duration, parse_restart, parse_vm};
 pub use port::{parse_allowed_ports, parse_exposed_port, parse_port};
 pub use ready::parse_ready_when;
-pub use size::{parse_size_mb, show_size_mb};
+pub use size::{parse_bandwidth_mb, parse_size_mb, show_size_mb};
 pub use typed::as_typed;

@@ -46,6 +46,7 @@ pub async fn run(context: &Context, command: VmCommand) -> Result<(), Failure> {
         VmCommand::Reset(args) => power::reset(context, args).await,
         VmCommand::Pause(args) => power::pause(context, args).await,
         VmCommand::Resume(args) => power::resume(context, args).await,
+        VmCommand::Migrate(args) => power::migrate(context, args).await,
         VmCommand::Recover(args) => power::recover(context, args).await,
         VmCommand::Delete(args) => power::delete(context, args).await,
         VmCommand::Update(args) => change::run(context, *args).await,

@@ -3,7 +3,8 @@
 use std::time::Instant;
 
 use plasmavmc_proto::api::{
-    DeleteVmRequest, Operation, PauseVmRequest, RecoverVmRequest, ResetVmRequest, ResumeVmRequest, Vm, VmSpec, vm,
+    DeleteVmRequest, MigrateVmRequest, Operation, PauseVmRequest, RecoverVmRequest, ResetVmRequest, ResumeVmRequest,
+    Vm, VmSpec, vm,
 };
 
 use super::check::all_work;
@@ -12,7 +13,9 @@ use super::in_turn::{self, Switch};
 use super::kept::with_command;
 use super::look::current;
 use super::milestone::{forget_last_boot, reach};
-use crate::args::{DeleteArgs, QuickArgs, RebootArgs, RecoverArgs, RestartArgs, StartArgs, StopArgs, WaitArgs};
+use crate::args::{
+    DeleteArgs, MigrateArgs, QuickArgs, RebootArgs, RecoverArgs, RestartArgs, StartArgs, StopArgs, WaitArgs,
+};
 use crate::client::Ask;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -86,6 +89,17 @@ pub async fn resume(context: &Context, args: QuickArgs) -> Result<(), Failure> {
         wait: false,
     };
     carry_out(context, Deed::new("resume", "resumed", &args.vm), request, args.wait).await
+}
+
+pub async fn migrate(context: &Context, args: MigrateArgs) -> Result<(), Failure> {
+    let request = MigrateVmRequest {
+        id: args.vm.clone(),
+        request_id: context.request_id(),
+        host: args.host.unwrap_or_default(),
+        bandwidth_mb: args.bandwidth.unwrap_or_default(),
+        ..MigrateVmRequest::default()
+    };
+    carry_out(context, Deed::new("migrate", "migrated", &args.vm), request, args.wait).await
 }
 
 pub async fn recover(context: &Context, args: RecoverArgs) -> Result<(), Failure> {
@@ -192,6 +206,7 @@ pub async fn see_through(
         let done = format!("{} {name} in {}", deed.past, milliseconds(took));
         match &deed.kept {
             Some(spec) => format!("{done}\n{}", with_command(&ended.step, spec)),
+            None if ended.kind == "migrate" => format!("{done}: {}", ended.step),
             None => done,
         }
     };

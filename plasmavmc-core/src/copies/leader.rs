@@ -96,10 +96,8 @@ pub fn without_removed(known: &Known<'_>) -> Option<Transaction> {
 fn keep(facts: &Facts<'_>) -> Option<Transaction> {
     let known = facts.known;
     let copies = &known.copies.value.copies;
-    let (host, _) = copies.iter().find(|(_, copy)| copy.drop)?;
-    if known.there_except(*host).count() >= known.wanted() {
-        return None;
-    }
+    let is_needed = |host| known.there_except(host).count() < known.wanted() || known.destination() == Some(host);
+    let (host, _) = copies.iter().find(|(host, copy)| copy.drop && is_needed(**host))?;
     let mut next = known.next()?;
     next.copies.get_mut(host)?.drop = false;
     Some(known.commit(next))
@@ -116,10 +114,9 @@ fn staying(facts: &Facts<'_>) -> impl Iterator<Item = HostId> {
 /// Adds a copy where one is missing. It has no data, so it counts as being copied from the beginning.
 fn add(facts: &Facts<'_>) -> Option<Transaction> {
     let known = facts.known;
-    if staying(facts).count() >= known.wanted() {
-        return None;
-    }
-    let mut free = facts.hosts.iter().copied();
+    let lacks_one = staying(facts).count() < known.wanted();
+    let others = facts.hosts.iter().copied().filter(|_| lacks_one);
+    let mut free = known.destination().into_iter().chain(others);
     let host = free.find(|host| *host != known.owner() && known.copy(*host).is_none() && known.is_open(*host))?;
     let mut next = known.next()?;
     let copy = Copy {
@@ -140,7 +137,8 @@ fn give_up(facts: &Facts<'_>) -> Option<Transaction> {
     let known = facts.known;
     let copies = &known.copies.value;
     let counts = |copy: &Copy| copy.state != CopyState::Spared && !copy.drop;
-    if copies.moving.is_some() || copies.copies.values().filter(|copy| counts(copy)).count() <= known.wanted() {
+    let is_moving = copies.moving.is_some() || known.destination().is_some();
+    if is_moving || copies.copies.values().filter(|copy| counts(copy)).count() <= known.wanted() {
         return None;
     }
     let surplus = copies.copies.iter().filter(|(host, copy)| {

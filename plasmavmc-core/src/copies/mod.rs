@@ -27,6 +27,7 @@ use crate::view::{ClusterView, Heard, Stored};
 
 pub mod accept;
 pub mod leader;
+pub(crate) mod migration;
 pub mod owner;
 pub mod record;
 pub mod replica;

@@ -2,12 +2,12 @@
 //!
 //! Must never: remove the record while another host has files that it names.
 
-use plasmavmc_types::{BootId, Copies, CopiesEpoch, Copy, CopyState, Disk, HostId, VmId, VmSpec};
+use plasmavmc_types::{BootId, Copies, CopiesEpoch, Copy, CopyState, Disk, HostId, PoolName, VmId, VmSpec};
 
 use super::Known;
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
-use crate::view::ClusterView;
+use crate::view::{ClusterView, VmView};
 
 /// The first record of a VM on this host, and the id of its only copy. `live`: its QEMU runs; otherwise it is about to
 /// start. `None`: the VM is not placed here, or has a record.
@@ -46,7 +46,7 @@ pub fn remove(known: &Known<'_>) -> Option<Transaction> {
         true => copy.state != CopyState::In,
         false => copy.boot.is_some(),
     };
-    if known.wanted() > 1 || known.copies.value.copies.iter().any(is_in_the_way) {
+    if known.wanted() > 1 || known.destination().is_some() || known.copies.value.copies.iter().any(is_in_the_way) {
         return None;
     }
     let write = Transaction::new()
@@ -55,13 +55,26 @@ pub fn remove(known: &Known<'_>) -> Option<Transaction> {
     Some(write.delete(Key::Copies(known.vm)))
 }
 
+/// Whether a VM is to have a record: for a replica, or because a migration copies its disks.
+pub fn is_wanted(vm: &VmView) -> bool {
+    let is_replicated = vm.record.as_ref().is_some_and(|it| it.value.spec().is_replicated());
+    is_replicated || vm.current_migration().is_some_and(|it| it.value.copies_disks)
+}
+
+/// Whether another host can have a copy of these disks.
+pub fn is_possible(view: &ClusterView, spec: &VmSpec) -> bool {
+    spec.can_be_replicated() && shared_pool(view, spec).is_none()
+}
+
+fn shared_pool(view: &ClusterView, spec: &VmSpec) -> Option<PoolName> {
+    let heartbeats = || view.hosts.values().filter_map(|host| host.heartbeat.as_ref());
+    let mut pools = spec.own_pools().into_iter();
+    pools.find(|pool| heartbeats().any(|heartbeat| heartbeat.value.facts.shared_pools.contains(pool)))
+}
+
 /// Why the disks of this specification cannot be replicated in this cluster.
 pub fn refusal(view: &ClusterView, spec: &VmSpec) -> Option<String> {
-    let heartbeats = || view.hosts.values().filter_map(|host| host.heartbeat.as_ref());
-    let pools = spec.own_pools().into_iter().filter(|_| spec.is_replicated());
-    let mut shared =
-        pools.filter(|pool| heartbeats().any(|heartbeat| heartbeat.value.facts.shared_pools.contains(pool)));
-    let pool = shared.next()?;
+    let pool = shared_pool(view, spec).filter(|_| spec.is_replicated())?;
     Some(format!(
         "is {}, but hosts share pool {pool}: its VMs fail over with one copy",
         spec.copies

@@ -139,6 +139,7 @@ struct Data {
 impl<'a> Asking<'a> {
     pub fn of(view: &'a ClusterView, heard: &Heard, loads: &'a Loads, record: &'a VmRecord) -> Self {
         let placed = |vm: VmId| Some((vm, loads.place_of(vm)?));
+        let incoming = |vm: VmId| Some((vm, loads.destination_of(vm)?));
         let affinity = &record.spec().affinity;
         let all = |vms: &[VmId]| vms.iter().copied().filter_map(placed).collect();
         // A VM that is off does not restrict others, but may be started where it is.
@@ -150,7 +151,11 @@ impl<'a> Asking<'a> {
             view,
             record,
             besides: loads.besides(record.id()),
-            apart: loads.apart_from(record.id()).filter_map(placed).collect(),
+            apart: loads
+                .apart_from(record.id())
+                .flat_map(|vm| [placed(vm), incoming(vm)])
+                .flatten()
+                .collect(),
             // A VM that is not placed yet does not restrict this one; it will follow.
             together: all(&affinity.together_with),
             rather_apart: rather_apart.into_iter().chain(off).collect(),
@@ -158,6 +163,13 @@ impl<'a> Asking<'a> {
             pools: record.spec().pools(),
             data: data(view, heard, record),
             kept_on: kept_host(view, record),
+        }
+    }
+
+    /// Assumes that these hosts have all data of the VM's disks.
+    pub fn give_copies_to(&mut self, hosts: Vec<HostId>) {
+        if let Some(data) = &mut self.data {
+            data.heirs = Some(hosts);
         }
     }
 

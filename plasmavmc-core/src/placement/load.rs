@@ -47,6 +47,8 @@ fn size_of(record: &VmRecord) -> Size {
 pub struct Loads {
     hosts: BTreeMap<HostId, Load>,
     places: BTreeMap<VmId, Place>,
+    /// The hosts that VMs migrate to. Such a VM counts on both.
+    destinations: BTreeMap<VmId, HostId>,
     /// Which VMs must not be on the same host, as required by either of them.
     apart: BTreeMap<VmId, BTreeSet<VmId>>,
     /// Which VMs must be on the same host, as required by either of them. Only VMs that are wanted on.
@@ -78,6 +80,11 @@ impl Loads {
                 let is_over = session.is_some_and(|session| !session.value.is_open());
                 let stands = !is_over && !has_lost_host(view, vm);
                 loads.put(&record.value, host, counts(vm, &record.value), stands);
+            }
+            if let Some(migration) = vm.current_migration() {
+                let destination = migration.value.to.placement.host;
+                loads.hosts.entry(destination).or_default().add(size_of(&record.value));
+                loads.destinations.insert(*id, destination);
             }
             let wanted = |id: &VmId| view.vms.get(id).is_some_and(is_wanted_on);
             let partners = record.value.spec().affinity.together_with.iter();
@@ -122,6 +129,10 @@ impl Loads {
     pub fn place_of(&self, vm: VmId) -> Option<HostId> {
         let place = self.places.get(&vm)?;
         (place.size.is_some() && place.stands).then_some(place.host)
+    }
+
+    pub fn destination_of(&self, vm: VmId) -> Option<HostId> {
+        self.destinations.get(&vm).copied()
     }
 
     /// Where a VM that is off would be started.

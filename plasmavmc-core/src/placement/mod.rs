@@ -121,6 +121,14 @@ pub struct Asked<'p> {
 }
 
 impl<'p> Asked<'p> {
+    /// The same for a live migration that copies the disks to its destination first.
+    #[must_use]
+    pub fn with_copied_disks(mut self) -> Self {
+        let hosts = self.candidates.iter().map(|candidate| candidate.host);
+        self.asking.give_copies_to(hosts.collect());
+        self
+    }
+
     /// The best host; `None`: no host fits.
     pub fn choose(&self) -> Option<Chosen<'p>> {
         self.choose_where(|_| true)

@@ -86,6 +86,11 @@ impl<'a> Planning<'a> {
         if operation.value.cancel_requested && can_be_cancelled {
             return Some((OperationState::Cancelled, cancelled(kind, record)));
         }
+        if kind == OperationKind::Migrate
+            && let Some(ending) = self.ending_of_migration(vm)
+        {
+            return Some(ending);
+        }
         if kind.starts_vm()
             && let Some(ending) = self.ending_of_start(kind, vm, record)
         {

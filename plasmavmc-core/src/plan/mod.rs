@@ -1,6 +1,7 @@
 //! What the controller does. It runs on the leader, after every change and twice a second.
 //!
 //! ```text
+//!   migrations  that can no longer be committed
 //!   finish    operations that no other component will end
 //!   fence     hosts that are silent for too long
 //!   failover  leased VMs of a host that was fenced
@@ -29,6 +30,7 @@ mod forget;
 mod garbage;
 mod held;
 mod kept;
+mod migrations;
 mod moves;
 mod notes;
 mod place;
@@ -93,6 +95,7 @@ pub fn plan(view: &ClusterView, heard: &Heard, now_ms: u64) -> Vec<ControlAction
     let mut planning = Planning::of(view, heard, now_ms);
     planning.fence_silent();
     planning.forget_deleted();
+    planning.end_migrations();
     planning.finish_operations();
     planning.finish_jobs();
     planning.fail_over();

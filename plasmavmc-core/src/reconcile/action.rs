@@ -43,6 +43,20 @@ pub enum HostAction {
     RemoveDisks { vm: VmId, attempt: AttemptId },
     /// Let the guest execute. If QEMU does not do it, kill that machine, which counts as a crash.
     Cont { vm: VmId, attempt: AttemptId },
+    /// Start QEMU as the source of the VM's migration has it, so that it waits for the memory.
+    Receive {
+        vm: VmId,
+        attempt: AttemptId,
+        /// If set, the guard enforces this host's lease on the machine from the beginning, under this incarnation.
+        leased: Option<Incarnation>,
+    },
+    /// Send the memory to the QEMU that waits for it. Ends with a [`super::Sending`], also if the record is deleted.
+    Send { vm: VmId, attempt: AttemptId },
+    /// Let a guest go on whose memory has arrived, once no program of a replica has its disks open. The claims beside
+    /// its disks are still to be made: [`super::Local::lease_unsure`] is set.
+    Arrive { vm: VmId, attempt: AttemptId },
+    /// Let a guest go on here although its memory was sent, because the migration has ended without a commit.
+    Stay { vm: VmId, attempt: AttemptId },
     /// Pause the guest because its disks may not grow now. Only after its status says so.
     Pause { vm: VmId, attempt: AttemptId },
     /// Resume a guest that was waiting for disk space.
@@ -94,6 +108,10 @@ impl HostAction {
             | HostAction::ChangeDevice { vm, .. }
             | HostAction::RemoveDisks { vm, .. }
             | HostAction::Cont { vm, .. }
+            | HostAction::Receive { vm, .. }
+            | HostAction::Send { vm, .. }
+            | HostAction::Arrive { vm, .. }
+            | HostAction::Stay { vm, .. }
             | HostAction::Pause { vm, .. }
             | HostAction::Resume { vm, .. }
             | HostAction::Freeze { vm, .. }
@@ -128,6 +146,10 @@ pub enum Why {
     FailOrder(OperationId),
     /// Repairs what was left half done: the desired power state after a stop that failed.
     Settle,
+    /// Says how far a migration is, or gives it up.
+    Migration,
+    /// Gives the VM to the destination of its migration.
+    HandOver,
 }
 
 /// Why a machine is killed. Nothing else kills one.

@@ -14,7 +14,9 @@ pub(super) fn act(placed: &Placed<'_>) -> Option<HostAction> {
     let machine = placed.living()?;
     let is_settled =
         matches!(machine.observed, Observed::Running | Observed::Paused(_)) && placed.case.local.holding.is_none();
-    if !is_settled || !placed.is_wanted_here() || placed.is_ordered() {
+    // The QEMU at the destination of a migration has to have the same devices.
+    let migrates = placed.case.vm.stored.migration.is_some();
+    if !is_settled || !placed.is_wanted_here() || placed.is_ordered() || migrates {
         return None;
     }
     let is_possible = |change: &DeviceChange| match change {

@@ -38,7 +38,9 @@ pub(super) fn thaw(placed: &Placed<'_>) -> Option<HostAction> {
     let is_due = machine.observed == Observed::Frozen
         && placed.case.here.lease.left_ms > LEAST_LEASE_MS
         && placed.case.local.holding.is_none()
-        && !placed.record.value.is_deleted();
+        && !placed.record.value.is_deleted()
+        // Its commit may be on its way. The migration is given up first.
+        && placed.case.vm.stored.migration.is_none();
     is_due.then(|| HostAction::Thaw {
         vm: placed.case.id,
         attempt: machine.attempt,

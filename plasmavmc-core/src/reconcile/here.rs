@@ -82,6 +82,8 @@ pub enum Doing {
     /// Changes a disk or a network card.
     Device,
     Order(OperationId),
+    /// Sends its memory to another host.
+    Send,
     /// Its guest powers off, because this host is about to be switched off.
     Leave,
     Kill,
@@ -102,6 +104,16 @@ pub enum Holding {
 pub struct Outcome {
     pub operation: OperationId,
     pub result: Result<(), OperationError>,
+}
+
+/// How far this process has come with sending the memory of a VM.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Sending {
+    /// The progress, for people.
+    UnderWay(String),
+    /// QEMU has reported that the destination has everything. Its guest stands still.
+    Sent,
+    Failed(String),
 }
 
 /// Why a launch failed. Nothing is left of it, unless [`Local::left_alone`] says so.
@@ -158,6 +170,10 @@ pub struct Local {
     pub taken: Option<OperationId>,
     /// The outcome of the last order, until the view shows that the operation has ended.
     pub outcome: Option<Outcome>,
+    /// The last attempt for which this process has begun to start a QEMU that receives a migration.
+    pub receives: Option<AttemptId>,
+    /// The last migration in which this process has sent memory.
+    pub sending: Option<(OperationId, Sending)>,
     /// The guard was asked to start or stop enforcing the lease on the machine and has not confirmed it. It may have
     /// done so.
     pub lease_unsure: bool,
@@ -187,6 +203,8 @@ impl Local {
             unchanged: None,
             taken: None,
             outcome: None,
+            receives: None,
+            sending: None,
             lease_unsure: false,
             unsettled_status: 0,
             new_attempt,
@@ -195,7 +213,7 @@ impl Local {
     }
 }
 
-/// One VM that is placed on this host, or of which something exists here.
+/// One VM that is placed on this host or migrates to it, or of which something exists here.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HereVm {
     pub stored: VmView,
@@ -263,8 +281,7 @@ impl Here {
         mut local: BTreeMap<VmId, Local>,
         mut fresh: impl FnMut() -> AttemptId,
     ) -> Self {
-        let is_placed_here = |vm: &VmView| vm.placement.as_ref().is_some_and(|at| at.value.host == host);
-        let placed = view.vms.iter().filter(|(_, vm)| is_placed_here(vm)).map(|(id, _)| *id);
+        let placed = view.vms.iter().filter(|(_, vm)| vm.concerns(host)).map(|(id, _)| *id);
         let ids: BTreeSet<VmId> = placed.chain(local.keys().copied()).collect();
         Self::of(view, host, (session, lease), now_ms, ids, |id| {
             local.remove(&id).unwrap_or_else(|| Local::empty(fresh()))

@@ -2,7 +2,7 @@
 //! VM was deleted, if a client orders it, or if the host is about to be switched off and the guest did not power off in
 //! time.
 
-use plasmavmc_types::{ObservedState, OperationKind, PowerWanted};
+use plasmavmc_types::{ObservedState, OperationKind, PowerWanted, QemuRunState};
 
 use super::case::{Case, Placed};
 use super::here::{Machine, Observed};
@@ -37,6 +37,14 @@ pub(super) fn needed(case: &Case<'_>) -> Option<HostAction> {
 /// launched, so a status that names another attempt is newer. And a VM is placed elsewhere only after it was here.
 /// Missing data proves nothing.
 fn superseded(case: &Case<'_>, machine: &Machine) -> Option<String> {
+    let migration = case.vm.stored.migration_to(case.here.host);
+    if migration.is_some_and(|migration| migration.value.to.attempt == machine.attempt) {
+        return None;
+    }
+    // Even if nothing is stored about the VM: such a QEMU has nothing to lose.
+    if machine.qemu == Some(QemuRunState::InMigrate) && !case.vm.stored.is_arriving() {
+        return Some("the migration that it waits for has ended".to_owned());
+    }
     case.vm.stored.record.as_ref()?;
     let placement = case.vm.stored.placement.as_ref()?;
     let status = case.vm.stored.status.as_ref()?;

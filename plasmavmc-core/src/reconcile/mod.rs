@@ -11,6 +11,8 @@
 //!
 //!  another specification while it runs -> disks and cards are changed one at a time; the rest waits for the next start
 //!
+//!  live migration: Receive there, Send here, commit -> Arrive there, Kill here; without a commit -> Kill there, Stay here
+//!
 //!  pool nearly full -> Report, Pause ... room again -> Resume
 //!
 //!  leased: lease nearly over -> Freeze ... contact again, and no other host has it -> Thaw
@@ -33,6 +35,7 @@ mod here;
 mod kill;
 mod lease;
 mod leave;
+mod migrate;
 mod orders;
 mod report;
 mod room;
@@ -42,8 +45,10 @@ pub use action::{Gate, HereWrite, HostAction, KillWhy, Order, Ordered, Why};
 pub use freeze::FREEZE_EARLY_MS;
 pub use here::{
     Doing, Here, HereVm, Holding, LaunchFailure, LaunchFailureKind, Local, Machine, Observed, Outcome, OwnLease,
-    OwnSession, Unchanged,
+    OwnSession, Sending, Unchanged,
 };
+
+use std::ops::ControlFlow;
 
 use case::Case;
 
@@ -55,7 +60,7 @@ pub fn reconcile(here: &Here) -> Vec<HostAction> {
         .collect()
 }
 
-/// The next step of one VM, in this order: a freeze, a kill, a thaw, writes to the store, actions on the machine.
+/// The next step of one VM, in this order: a freeze, a kill, a thaw, a migration, writes to the store, actions on the machine.
 fn next_step(case: &Case<'_>) -> Option<HostAction> {
     // Even if the view is old, because the lease runs out anyway.
     if let Some(freeze) = freeze::freeze(case) {
@@ -72,6 +77,9 @@ fn next_step(case: &Case<'_>) -> Option<HostAction> {
     }
     if case.local.is_writing {
         return None;
+    }
+    if let ControlFlow::Break(action) = migrate::step(case) {
+        return action;
     }
     if let Some(claimed) = case.placed_here() {
         let write = disks::write(&claimed)

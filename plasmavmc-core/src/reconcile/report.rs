@@ -5,7 +5,7 @@ use plasmavmc_types::{AgentHealth, Exit, ObservedState, Operation, OperationKind
 use super::case::{Placed, end_is_written};
 use super::here::{Doing, LaunchFailureKind, Machine, Observed};
 use super::orders::GOES_DOWN_MS;
-use super::{HostAction, Why, devices, ends, room};
+use super::{HostAction, Why, devices, ends, migrate, room};
 use crate::conditions;
 use crate::transaction::{OPERATIONS_AT_ONCE, Transaction};
 use crate::view::Stored;
@@ -117,6 +117,7 @@ fn living(placed: &Placed<'_>, status: &VmStatus, machine: &Machine) -> Option<H
             _ => "it runs",
         };
         change = end_starts(placed, change, OperationState::Done, step);
+        change = migrate::end_arrival(placed, change);
     }
     let change = placed.put_status(change, next);
     Some(placed.write(Why::Report, change))

@@ -212,7 +212,7 @@ fn is_leased(placed: &Placed<'_>) -> bool {
     }
 }
 
-fn look_again(placed: &Placed<'_>) -> HostAction {
+pub(super) fn look_again(placed: &Placed<'_>) -> HostAction {
     retry(placed, placed.now_ms() + LEASE_COMES_MS)
 }
 

@@ -11,9 +11,9 @@ use std::mem;
 use std::num::NonZeroU16;
 
 use plasmavmc_types::{
-    Copies, Decision, Environment, Heartbeat, HostId, HostRecord, Image, ImageDigest, ImageName, Job, Network,
-    NetworkAddress, Operation, OperationId, Placement, PoolStamps, RequestId, Session, ShortName, TokenId, UserName,
-    VmId, VmName, VmNumber, VmRecord, VmStatus,
+    Copies, Decision, Environment, Heartbeat, HostId, HostRecord, Image, ImageDigest, ImageName, Job, Migration,
+    Network, NetworkAddress, Operation, OperationId, Placement, PoolStamps, RequestId, Session, ShortName, TokenId,
+    UserName, VmId, VmName, VmNumber, VmRecord, VmStatus,
 };
 
 use crate::view::{ClusterView, Stored};
@@ -41,6 +41,8 @@ stored! {
     Status(VmId) = VmStatus, "/vms/", "/status", in vms.status;
     /// Which hosts have a copy of the VM's disks, and which copies are in sync.
     Copies(VmId) = Copies, "/vms/", "/copies", in vms.copies;
+    /// The running VM is on its way to another host.
+    Migration(VmId) = Migration, "/vms/", "/migration", in vms.migration;
     /// Shows whether a pool with copies was restored from a backup.
     PoolStamps(HostId) = PoolStamps, "/pool-stamps/", "", in pool_stamps;
     /// The VM that has this name.
@@ -93,6 +95,7 @@ impl Key {
             | Self::Placement(_)
             | Self::Status(_)
             | Self::Copies(_)
+            | Self::Migration(_)
             | Self::PoolStamps(_)
             | Self::Name(_)
             | Self::Number(_)

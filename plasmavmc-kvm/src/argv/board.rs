@@ -69,8 +69,9 @@ pub(super) fn write_machine(
     placed: &Placed,
     arguments: &mut Arguments,
 ) -> Result<(), Refused> {
+    let incoming = placed.incoming.as_ref();
     let mut machine = vec![
-        ("type", spec.machine.as_str()),
+        ("type", incoming.map_or(spec.machine.as_str(), |it| &it.machine)),
         ("usb", "off"),
         ("vmport", "off"),
         ("dump-guest-core", "off"),

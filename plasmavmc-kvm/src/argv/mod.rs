@@ -89,6 +89,19 @@ pub struct Placed {
     /// Whether replicas of the disks can join and leave while the VM runs: see [`crate::copies`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub copies: bool,
+    /// Set if QEMU waits for the memory of a VM that migrates here.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub incoming: Option<Incoming>,
+}
+
+/// What a running QEMU has that its specification does not say. The QEMU that gets its memory must have the same.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Incoming {
+    /// With its version: `q35` means another one in each version of QEMU.
+    pub machine: String,
+    /// Devices that were added and removed have left other addresses than a start assigns.
+    pub slots: PciSlots,
+    pub scsi_ids: BTreeMap<ShortName, usize>,
 }
 
 /// Where an image is on this host.
@@ -139,7 +152,10 @@ impl fmt::Display for CommandLine {
 
 /// The arguments that start this VM on this host.
 pub fn command_line(spec: &VmSpec, id: VmId, host: &HostFacts, placed: &Placed) -> Result<CommandLine, Refused> {
-    let slots = assign_slots(spec)?;
+    let slots = match &placed.incoming {
+        Some(incoming) => incoming.slots.clone(),
+        None => assign_slots(spec)?,
+    };
     let mut arguments = Arguments::default();
     board::write_identity(spec, id, &mut arguments);
     board::write_machine(spec, host, placed, &mut arguments)?;
@@ -158,6 +174,9 @@ pub fn command_line(spec: &VmSpec, id: VmId, host: &HostFacts, placed: &Placed) 
     }
     if let Some(descriptor) = placed.tpm {
         board::write_tpm(descriptor, &mut arguments);
+    }
+    if placed.incoming.is_some() {
+        arguments.plain("-incoming", "defer");
     }
     let arguments = arguments.finish();
     Ok(CommandLine { arguments, slots })
@@ -222,7 +241,10 @@ fn write_disks(spec: &VmSpec, placed: &Placed, slots: &PciSlots, arguments: &mut
             arguments.json("-blockdev", &node);
         }
         let attachment = match disk.bus {
-            DiskBus::VirtioScsi => Attachment::Scsi(scsi.next()),
+            DiskBus::VirtioScsi => {
+                let known = placed.incoming.as_ref().and_then(|it| it.scsi_ids.get(&disk.name));
+                Attachment::Scsi(known.copied().or(scsi.next()))
+            }
             DiskBus::Sata => Attachment::Sata(sata.next().unwrap_or_default()),
             DiskBus::VirtioBlk => Attachment::Pci(find_slot(spec, slots, PluggedKind::Disk, &disk.name, field)?),
         };

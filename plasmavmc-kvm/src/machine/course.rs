@@ -10,6 +10,7 @@ use super::devices::{self, Ledger};
 use super::error::MachineError;
 use super::handle::{Done, Plug, Work};
 use super::hands::{Hands, query_status};
+use super::migration::{self, Step};
 use super::{Action, Phase, act, discs, limits, patience};
 use crate::runtime::StartRecord;
 
@@ -45,7 +46,10 @@ pub(super) fn reply(answer: Option<Answer>, done: Result<Done, MachineError>) {
 pub(super) async fn carry_out(hands: Hands, work: Work, mut ledger: Ledger) -> Outcome {
     let nothing = |result: Result<(), MachineError>| result.map(|()| Done::default());
     let is_off = matches!(hands.phase(), Phase::PoweredOff(_));
-    let is_course = matches!(work, Work::Stop { .. } | Work::Reboot { .. } | Work::Reset);
+    let is_course = matches!(
+        work,
+        Work::Stop { .. } | Work::Reboot { .. } | Work::Reset | Work::Migrate(Step::Arrive | Step::Stay)
+    );
     let done = match work {
         Work::Cont => nothing(act::cont(&hands, Action::Cont).await),
         Work::Stop { within, .. } => nothing(act::stop(&hands, within).await),
@@ -57,7 +61,11 @@ pub(super) async fn carry_out(hands: Hands, work: Work, mut ledger: Ledger) -> O
         Work::Kill => nothing(act::kill(&hands).await),
         Work::Screenshot => devices::screenshot(&hands, &ledger.directory)
             .await
-            .map(|picture| Done { picture }),
+            .map(|picture| Done {
+                picture,
+                ..Done::default()
+            }),
+        Work::Migrate(step) => migration::carry_out(&hands, &ledger.record, step).await,
         Work::Plug(plug) => {
             let done = nothing(change_devices(&hands, &mut ledger, *plug).await);
             return Outcome {

@@ -44,6 +44,8 @@ pub enum MachineError {
     DidNotPowerOff { within: Duration },
     #[error("the guest did not release {device} within {} s; it stays plugged in", within.as_secs_f32())]
     NotReleased { device: String, within: Duration },
+    #[error("{0}")]
+    Migration(String),
     #[error("there is no {what} {name:?} in this VM")]
     NoSuchDevice { what: &'static str, name: String },
     #[error("there is a device called {name:?} already")]

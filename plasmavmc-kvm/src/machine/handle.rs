@@ -11,6 +11,7 @@ use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 
 use super::error::MachineError;
 use super::hands::Channels;
+use super::migration::{Description, Step};
 use super::{Action, MachineState, NotNow};
 use crate::argv::PlacedImage;
 use crate::channel::{SocketError, socket};
@@ -41,6 +42,7 @@ pub(super) enum Work {
     Kill,
     Plug(Box<Plug>),
     Screenshot,
+    Migrate(Step),
     /// The lease is about to expire: stop the guest, including its clocks.
     Freeze,
     /// The guard has stopped the process.
@@ -71,6 +73,7 @@ pub enum Plug {
 #[derive(Debug, Default)]
 pub(super) struct Done {
     pub picture: Vec<u8>,
+    pub description: Option<Box<Description>>,
 }
 
 impl Work {
@@ -85,6 +88,7 @@ impl Work {
             Work::Kill => Action::Kill,
             Work::Plug(_) => Action::Devices,
             Work::Screenshot => Action::Screenshot,
+            Work::Migrate(_) => Action::Migrate,
             Work::Freeze | Work::NoteFrozen | Work::NoteLease(_) | Work::Thaw | Work::Close => return None,
         })
     }
@@ -233,7 +237,7 @@ impl Machine {
         }
     }
 
-    async fn order(&self, work: Work) -> Result<Done, MachineError> {
+    pub(super) async fn order(&self, work: Work) -> Result<Done, MachineError> {
         let action = work.action();
         let (answer, answered) = oneshot::channel();
         let closed = || match action {

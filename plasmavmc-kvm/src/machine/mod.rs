@@ -22,6 +22,7 @@ mod handle;
 mod hands;
 mod lease;
 mod limits;
+mod migration;
 mod notes;
 pub mod phase;
 mod start;
@@ -38,6 +39,7 @@ use serde_json::Value;
 pub use error::{MachineError, is_refusal};
 pub use handle::{Machine, Plug};
 pub use hands::{Channels, last_words};
+pub use migration::{Description, Outgoing, Progress};
 pub use phase::{Action, NotNow, Phase, PoweredOffBy};
 pub use start::{SeedDisk, StartPlan, launch, take_over};
 

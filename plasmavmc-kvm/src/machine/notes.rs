@@ -40,7 +40,7 @@ impl Task {
             event.name.as_str(),
             "STOP" | "RESUME" | "RESET" | "SUSPEND" | "WAKEUP" | "GUEST_PANICKED" | "WATCHDOG" | "BLOCK_IO_ERROR"
         );
-        if concerns_run_state {
+        if concerns_run_state || event.name == "MIGRATION" {
             self.ask();
         }
     }

@@ -63,6 +63,8 @@ pub enum Action {
     Devices,
     /// Take a screenshot.
     Screenshot,
+    /// A step of a live migration.
+    Migrate,
     /// End the process of a guest that has powered off.
     Finish,
     Kill,
@@ -79,6 +81,7 @@ impl std::fmt::Display for Action {
             Action::Resume => "a resume",
             Action::Devices => "a change of devices",
             Action::Screenshot => "a screenshot",
+            Action::Migrate => "a migration",
             Action::Finish => "ending QEMU",
             Action::Kill => "a kill",
         })
@@ -141,7 +144,7 @@ pub fn admit(phase: Phase, action: Action) -> Result<(), NotNow> {
         (Phase::PoweredOff(_), Action::Finish) => Ok(()),
         (Phase::PoweredOff(_), _) => Err(NotNow::PoweredOff),
         (_, Action::Finish) => Err(NotNow::NotPoweredOff),
-        (_, Action::Devices | Action::Screenshot) => Ok(()),
+        (_, Action::Devices | Action::Screenshot | Action::Migrate) => Ok(()),
         (Phase::Prepared, Action::Cont) => Ok(()),
         (Phase::Prepared, _) => Err(NotNow::NotStarted),
         (_, Action::Cont) => Err(NotNow::Started),
@@ -189,6 +192,9 @@ fn settled(phase: Phase, state: &QemuRunState) -> Phase {
     }
     match (state.vm_state(), phase) {
         (VmState::Running, _) => Phase::Running,
+        (VmState::Migrating, _) if *state == QemuRunState::InMigrate => Phase::Prepared,
+        // Its guest goes on in a moment, here or on another host.
+        (VmState::Migrating, Phase::Unreachable) => Phase::Running,
         // After a reset, QEMU reports a paused VM as if it had never run: it waits for a resume. A server that finds it
         // in this state after a restart cannot distinguish it from a prepared one, and does not need to.
         (VmState::Starting, Phase::Running | Phase::Paused(_) | Phase::Stopping | Phase::Rebooting) => {

@@ -96,6 +96,7 @@ fn read(path: &Path, images: &str) -> Case {
     let text = text.replace("\"/images/", &format!("\"{images}/"));
     let file: File = serde_json::from_str(&text).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     let placed = Placed {
+        incoming: None,
         images: file.placed.images,
         taps: file.placed.taps,
         uefi_vars: Some(format!("{images}/uefi-vars.fd").into()),

@@ -21,8 +21,9 @@ use plasmavmc_proto::api::{
 use plasmavmc_proto::node::node_client::NodeClient;
 use plasmavmc_proto::node::node_server::Node;
 use plasmavmc_proto::node::{
-    AuthorityRequest, AuthorityResponse, FetchImageRequest, FetchImageResponse, FindCopyRequest, FindCopyResponse,
-    ListeningRequest, ListeningResponse, OpenReplicaRequest, OpenReplicaResponse,
+    AuthorityRequest, AuthorityResponse, DescribeMachineRequest, DescribeMachineResponse, FetchImageRequest,
+    FetchImageResponse, FindCopyRequest, FindCopyResponse, ListeningRequest, ListeningResponse, Memory,
+    OpenReplicaRequest, OpenReplicaResponse,
 };
 use plasmavmc_types::{Address, CopiesEpoch, HostId, PowerWanted, VmId};
 use tokio::sync::mpsc;
@@ -33,6 +34,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::backend::Backend;
 use super::error::ApiError;
 use super::{Member, authority, connect, guest, images, telemetry, volumes};
+use crate::host_agent::migration;
 use crate::host_agent::{Attached, ConsoleError, Keyboard};
 use crate::peers::ask;
 use crate::shares::Share;
@@ -368,6 +370,26 @@ impl Node for NodeService {
         let keepers = self.place.keepers.as_ref().ok_or(ApiError::Witness)?;
         let answers = keepers.open(request.into_inner()).await?;
         Ok(Response::new(ReceiverStream::new(answers).boxed()))
+    }
+
+    async fn describe_machine(
+        &self,
+        request: Request<DescribeMachineRequest>,
+    ) -> Result<Response<DescribeMachineResponse>, Status> {
+        Ok(Response::new(
+            migration::describe(&self.place.consoles, request.get_ref()).await?,
+        ))
+    }
+
+    type ReceiveMemoryStream = BoxStream<'static, Result<Memory, Status>>;
+
+    async fn receive_memory(
+        &self,
+        request: Request<Streaming<Memory>>,
+    ) -> Result<Response<Self::ReceiveMemoryStream>, Status> {
+        Ok(Response::new(
+            migration::receive(&self.place.consoles, request.into_inner()).await?,
+        ))
     }
 
     async fn find_copy(&self, request: Request<FindCopyRequest>) -> Result<Response<FindCopyResponse>, Status> {

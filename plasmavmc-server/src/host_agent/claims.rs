@@ -83,24 +83,30 @@ impl ClaimError {
     }
 }
 
+/// The directories that hold the claims of a VM in these pools. May hang with their storage.
+pub fn directories(pools: &[PathBuf], vm: VmId) -> Result<Vec<String>, ClaimError> {
+    // Two pools may be the same directory.
+    let mut directories = BTreeSet::new();
+    for pool in pools {
+        let pool = fs::canonicalize(pool).map_err(failed("find", pool))?;
+        directories.insert(directory_of(&pool, vm));
+    }
+    let text = |directory: PathBuf| {
+        let text = directory.to_str().map(str::to_owned);
+        text.ok_or_else(|| failed("name", &directory)(io::ErrorKind::InvalidFilename.into()))
+    };
+    directories.into_iter().map(text).collect()
+}
+
 impl Claimant {
     /// Claims a VM in these pools, and returns the directories that hold the claims. Accesses the pools, so it may hang
     /// with their storage.
     pub fn claim(&self, pools: &[PathBuf], vm: VmId, own: Incarnation) -> Result<Vec<String>, ClaimError> {
-        // Two pools may be the same directory.
-        let mut directories = BTreeSet::new();
-        for pool in pools {
-            let pool = fs::canonicalize(pool).map_err(failed("find", pool))?;
-            directories.insert(directory_of(&pool, vm));
-        }
+        let directories = directories(pools, vm)?;
         for directory in &directories {
-            self.claim_in(directory, own)?;
+            self.claim_in(Path::new(directory), own)?;
         }
-        let text = |directory: PathBuf| {
-            let text = directory.to_str().map(str::to_owned);
-            text.ok_or_else(|| failed("name", &directory)(io::ErrorKind::InvalidFilename.into()))
-        };
-        directories.into_iter().map(text).collect()
+        Ok(directories)
     }
 
     fn claim_in(&self, directory: &Path, own: Incarnation) -> Result<(), ClaimError> {

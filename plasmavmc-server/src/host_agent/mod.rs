@@ -12,6 +12,7 @@
 //!   room                 the free space of the pools
 //!   volumes              the disks of a VM: created once, and removed with it
 //!   copies               replicated disks: the copies on this host, and the replicas of its VMs
+//!   migration            carries the memory of a running VM to another host
 //!   uefi_vars, tpm       the boot entries of a guest, and its TPM, beside its first disk
 //!   pool_volumes         all volumes in the pools, also those that no VM has any more
 //!   images               the images that disks are made from
@@ -36,6 +37,7 @@ pub mod images;
 mod installer;
 pub mod instance;
 mod lease;
+pub mod migration;
 mod named_files;
 mod networks;
 mod owners;
@@ -195,7 +197,6 @@ impl HostAgent {
         // If the start fails, what runs by then ends.
         let unfinished = stop.clone().drop_guard();
         let instance = Instance::load(&parts.config.instance, instance::boot_id()?, Hardware::own())?;
-        let capacity = parts.config.capacity.own();
         let (rights, rights_seen) = watch::channel(Rights::default());
         let (provisioner, networking) = open_provisioner(&parts, &instance, &rights_seen, &stop).await?;
         let keepers = start_keepers(&parts, &provisioner, &rights_seen, &stop);
@@ -210,7 +211,7 @@ impl HostAgent {
             instance,
             kv: Arc::clone(&kv),
             cache: cache.clone(),
-            capacity,
+            capacity: parts.config.capacity.own(),
             load: load_seen,
             rights,
             guard: guard_seen,
@@ -226,6 +227,7 @@ impl HostAgent {
             provisioner: Arc::clone(&provisioner),
             rights: rights_seen.clone(),
             voters: parts.voters,
+            tls: parts.tls,
             books,
             consoles: consoles.clone(),
             installer: installer.clone(),

@@ -329,17 +329,14 @@ impl Keeper {
     }
 }
 
-/// What the VMs that are placed on this host need. `hosts` are the addresses of all hosts.
+/// What the VMs that are placed on this host, or migrate to it, need. `hosts` are the addresses of all hosts.
 fn wanted(view: &ClusterView, me: HostId, running: &Running, hosts: &BTreeMap<HostId, IpAddr>) -> Wanted {
     let records = view
         .vms
         .iter()
         .filter_map(|(id, vm)| Some((*id, vm, &vm.record.as_ref()?.value)));
     let records: Vec<_> = records.collect();
-    let here = records.iter().filter(|(_, vm, _)| {
-        let placement = vm.placement.as_ref();
-        placement.is_some_and(|placement| placement.value.host == me)
-    });
+    let here = records.iter().filter(|(_, vm, _)| vm.concerns(me));
     let mut privates: BTreeMap<ShortName, PrivateNet> = BTreeMap::new();
     let mut vlans: BTreeMap<ShortName, VlanNet> = BTreeMap::new();
     let mut guests = Vec::new();

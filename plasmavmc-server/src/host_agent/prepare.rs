@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use plasmavmc_guard::wire::Lease;
 use plasmavmc_kvm::accel;
-use plasmavmc_kvm::argv::{HostFacts, Placed, PlacedImage, UefiFirmwares, cpu_model};
+use plasmavmc_kvm::argv::{HostFacts, Incoming, Placed, PlacedImage, UefiFirmwares, cpu_model};
 use plasmavmc_kvm::image::{ImageError, QemuImg};
 use plasmavmc_kvm::machine::{Host, MachineError, StartPlan, is_refusal};
 use plasmavmc_kvm::preflight::{self, HostFiles, Programs};
@@ -32,6 +32,7 @@ use super::claims::{self, ClaimError, Claimant};
 use super::files::HostFiles as NamedFiles;
 use super::identity::PoolError;
 use super::images::{CopyError, Images};
+use super::migration::MigrationError;
 use super::networks::{NetworkError, Networks};
 use super::pools::{self, Pools};
 use super::storage::{Silence, Storage};
@@ -151,6 +152,8 @@ pub enum StartError {
     },
     #[error("the copies of its disks: {0}")]
     Copies(String),
+    #[error(transparent)]
+    Migration(#[from] MigrationError),
     #[error("it cannot be claimed")]
     Claim(#[source] ClaimError),
     #[error("its disks cannot be made ready: {0}")]
@@ -170,7 +173,7 @@ impl StartError {
     pub fn is_final(&self) -> bool {
         match self {
             Self::Refused(refusals) => !refusals.iter().any(may_pass),
-            Self::Accelerator(_) | Self::NotKept { .. } | Self::Linked { .. } => true,
+            Self::Accelerator(_) | Self::NotKept { .. } | Self::Linked { .. } | Self::Migration(_) => true,
             Self::Taps(error) => !matches!(error, TapError::Io { .. }),
             Self::Card { source, .. } => matches!(source, NetError::Missing { .. } | NetError::NotPermitted { .. }),
             Self::Claim(error) => error.is_final(),
@@ -286,6 +289,40 @@ impl Provisioner {
         };
         placed.images = self.images(start, &facts, &placed).await?;
         placed.uefi_vars = self.uefi_vars(start).await?;
+        self.plan_with(start, facts, placed, lease).await
+    }
+
+    /// The same for a QEMU that waits for the memory of a VM on another host. The disks are in use there, so they are
+    /// neither claimed, checked nor grown.
+    pub async fn plan_incoming(&self, start: &Start, incoming: Incoming) -> Result<StartPlan, StartError> {
+        let facts = self.facts(&start.spec).await?;
+        let mut placed = self.place(start).await?;
+        find_volumes(start, &placed).await?;
+        // Each call waits for some seconds.
+        while let Err(error) = self.provide_isos(&start.spec).await {
+            if !matches!(error, StartError::Copy(CopyError::UnderWay { .. })) {
+                return Err(error);
+            }
+        }
+        placed.uefi_vars = self.incoming_uefi_vars(start).await?;
+        placed.incoming = Some(incoming);
+        // The guard has to know where a later host claims the VM, even if this one never gets to write its own claim.
+        let (id, pools) = (start.id, self.pools.shared_below(&start.spec));
+        let claims = tokio::task::spawn_blocking(move || claims::directories(&pools, id)).await;
+        let claims = claims.map_err(|stopped| self.stopped("look at", stopped))?;
+        let claims = claims.map_err(StartError::Claim)?;
+        let lease = start.leased.map(|incarnation| Lease { incarnation, claims });
+        self.plan_with(start, facts, placed, lease).await
+    }
+
+    async fn plan_with(
+        &self,
+        start: &Start,
+        facts: HostFacts,
+        mut placed: Placed,
+        lease: Option<Lease>,
+    ) -> Result<StartPlan, StartError> {
+        let Start { id, spec, .. } = start;
         // So that it can get a replica later, without a restart.
         placed.copies = spec.can_be_replicated() && self.pools.shared_below(spec).is_empty();
         self.networks.ready(*id, spec).await?;

@@ -6,6 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use plasmavmc_kvm::image::{ImageError, UefiVars, keep_uefi_vars};
+use plasmavmc_kvm::refused::{Reason, Refused};
 use plasmavmc_types::{Firmware, VmId, Volume};
 
 use super::prepare::{Provisioner, Start, StartError};
@@ -37,6 +38,19 @@ impl Provisioner {
             }
         }
         Ok(Some(file))
+    }
+
+    /// The same for a VM that migrates here. In a shared pool, its QEMU on the other host has the file open. Otherwise
+    /// the variables arrive with the memory, and QEMU writes them into the new file.
+    pub(super) async fn incoming_uefi_vars(&self, start: &Start) -> Result<Option<PathBuf>, StartError> {
+        let is_in_use = |refused: &Refused| matches!(refused.reason, Reason::InUse { .. });
+        match self.uefi_vars(start).await {
+            Err(StartError::Refused(refusals)) if refusals.iter().all(is_in_use) => {
+                let (file, _) = self.uefi_vars_places(start, &self.uefi_vars_of(start.id));
+                Ok(Some(file))
+            }
+            found => found,
+        }
     }
 
     /// Where the variables of a VM belong, and where they may still be.

@@ -2,8 +2,8 @@
 //!
 //! - The recovery is counted, so that new incarnations are above all that the lost members may have assigned.
 //! - No session stays valid: the cluster waits for lost hosts until an operator confirms that they are off.
-//! - VMs that ran with a lease on this host get a new incarnation, since the lost members may have started them
-//!   elsewhere. VMs that are frozen here are restarted instead of thawed, as far as the locks of their disks allow.
+//! - VMs that ran with a lease on this host, or were migrating away, get a new incarnation, since they may have gone on
+//!   elsewhere. They are restarted instead of thawed or resumed, as far as the locks of their disks allow.
 //! - No copies of replicated disks count as equal any more: their VM may have run since.
 
 use std::collections::BTreeMap;
@@ -68,7 +68,7 @@ pub fn changes(view: &ClusterView, own: &HostRecord, now_ms: u64) -> Result<BTre
         });
         changed.extend(over.map(|session| Entry::Session(*host, session)));
     }
-    for (id, vm) in view.vms.iter().filter(|(_, vm)| was_leased(vm)) {
+    for (id, vm) in view.vms.iter().filter(|(_, vm)| may_have_moved(vm)) {
         let placed = vm.placement.as_ref().filter(|placed| placed.value.host == own);
         if let Some(placed) = placed {
             let next = placed.value.next_in(recovery.generation, own);
@@ -89,10 +89,11 @@ pub fn changes(view: &ClusterView, own: &HostRecord, now_ms: u64) -> Result<BTre
 }
 
 /// What is left of a deleted VM is cleaned up as usual, so it does not count.
-fn was_leased(vm: &VmView) -> bool {
+fn may_have_moved(vm: &VmView) -> bool {
     let is_deleted = vm.record.as_ref().is_some_and(|record| record.value.is_deleted());
     let is_leased = vm.status.as_ref().is_some_and(|status| status.value.leased);
-    is_leased && !is_deleted
+    let migrates = vm.migration.as_ref().is_some_and(|it| it.value.receiver.is_some());
+    (is_leased || migrates) && !is_deleted
 }
 
 fn decision(own: HostId, recovery: Recovery, now_ms: u64) -> Decision {
@@ -140,7 +141,7 @@ mod tests {
         let (id, vm) = known.vms.first_key_value().unwrap();
         let (id, at) = (*id, vm.placement.as_ref().unwrap().value);
         // The sample VM was deleted.
-        assert!(!was_leased(vm) && vm.status.as_ref().unwrap().value.leased);
+        assert!(!may_have_moved(vm) && vm.status.as_ref().unwrap().value.leased);
         let vm = known.vms.get_mut(&id).unwrap();
         (vm.record, vm.copies.as_mut().unwrap().value.clean) = (None, true);
         let own = known.hosts[&at.host].record.clone().unwrap().value;

@@ -71,6 +71,7 @@ const TABLE: &[(&str, Needs, &[&str])] = &[
         OPERATOR,
         &["ResetVm", "PauseVm", "ResumeVm", "Connect", "Console"],
     ),
+    ("plasmavmc.VmService", OPERATOR, &["MigrateVm"]),
     ("plasmavmc.VmService", ADMIN, &["RecoverVm"]),
     (
         "plasmavmc.OperationService",

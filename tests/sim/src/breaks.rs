@@ -70,6 +70,10 @@ breaks! {
     LeftAloneIsGone = "left-alone-is-gone", "what could not be taken over counts as gone";
     PauseForgotten = "pause-forgotten", "a VM that waits for room goes on though a client has paused it since";
     NoQmpStop = "no-qmp-stop", "guests are not asked to hold still before the deadline";
+    SourceGoesOnEarly = "source-goes-on-early", "the source of a migration goes on when its commit gets no answer";
+    DestinationGoesOnEarly = "destination-goes-on-early", "the destination of a migration goes on before the commit";
+    CommitWithoutRecord = "commit-without-record", "the commit of a migration does not compare its record";
+    MigrationKeepsIncarnation = "migration-keeps-incarnation", "a migration does not raise the incarnation";
     SetBackVotes = "set-back-votes", "a member whose disk was set back to an older copy votes as if nothing had happened";
 }
 
@@ -84,6 +88,16 @@ impl Break {
             Break::MissingRecordAsProof => &[Break::NoBarrierAtStart],
             _ => &[],
         }
+    }
+
+    pub const fn is_of_migrations(self) -> bool {
+        matches!(
+            self,
+            Break::SourceGoesOnEarly
+                | Break::DestinationGoesOnEarly
+                | Break::CommitWithoutRecord
+                | Break::MigrationKeepsIncarnation
+        )
     }
 
     /// Breaks that exist only to be combined with others.

@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use plasmavmc_core::reconcile::{Doing, Holding, LaunchFailure, Local, Observed, Outcome};
+use plasmavmc_core::reconcile::{Doing, Holding, LaunchFailure, Local, Observed, Outcome, Sending};
 use plasmavmc_core::session::{HostSession, Rights, Step};
 use plasmavmc_core::uptimes::Uptimes;
 use plasmavmc_types::{
@@ -39,6 +39,12 @@ impl Clock {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Run {
     Prelaunch,
+    /// It waits for the memory of a migration, or has it. It holds no lock.
+    Incoming {
+        has_memory: bool,
+    },
+    /// It has sent its memory, and given up its locks.
+    Sent,
     Running,
     Paused(PauseCause),
     /// Its guest has powered off, but it still holds its locks.
@@ -62,6 +68,8 @@ pub struct Qemu {
     /// It has a disk in the shared pool, and holds its lock.
     pub shared: bool,
     pub pid: u32,
+    /// Which state of the guest it has. A guest that boots, or goes on after its memory was sent, gets a higher one.
+    pub memory: u64,
     /// The time of the guest's last boot, in real time, and whether its agent is silent.
     pub booted_ms: u64,
     pub agent_is_silent: bool,
@@ -75,6 +83,10 @@ const AGENT_COMES_MS: u64 = 2000;
 impl Qemu {
     pub fn lives(&self) -> bool {
         !matches!(self.run, Run::Gone(_))
+    }
+
+    pub fn has_lock(&self) -> bool {
+        self.shared && !matches!(self.run, Run::Gone(_) | Run::Incoming { .. } | Run::Sent)
     }
 
     pub fn executes(&self) -> bool {
@@ -91,9 +103,10 @@ impl Qemu {
             Run::Gone(how) => Observed::Gone(how),
             _ if self.stopped => Observed::Frozen,
             _ if self.monitor_is_silent => Observed::Unreachable,
-            Run::Prelaunch => Observed::Prepared,
-            Run::Running => Observed::Running,
-            Run::Paused(_) if self.freeze_mark => Observed::Frozen,
+            Run::Prelaunch | Run::Incoming { has_memory: false } => Observed::Prepared,
+            Run::Incoming { has_memory: true } => Observed::Paused(PauseCause::Asked),
+            Run::Paused(_) | Run::Sent if self.freeze_mark => Observed::Frozen,
+            Run::Running | Run::Sent => Observed::Running,
             Run::Paused(cause) => Observed::Paused(cause),
             Run::Shutdown => Observed::PoweredOff,
         }
@@ -132,6 +145,13 @@ pub enum Work {
         incarnation: Incarnation,
         leased: bool,
         shared: bool,
+        /// For the memory of a migration.
+        receives: bool,
+    },
+    Send(plasmavmc_types::Migration),
+    /// Lets a guest go on after a migration, at its destination or at its source.
+    GoOn {
+        attempt: AttemptId,
     },
     /// Creates or deletes volumes; this is the resulting list.
     Disks {
@@ -181,6 +201,8 @@ pub struct Entry {
     pub volumes: Option<(AttemptId, BTreeSet<Volume>)>,
     pub taken: Option<OperationId>,
     pub outcome: Option<Outcome>,
+    pub receives: Option<AttemptId>,
+    pub sending: Option<(OperationId, Sending)>,
     pub new_attempt: AttemptId,
     pub seen_revision: u64,
     pub rests_until: u64,
@@ -207,6 +229,8 @@ impl Entry {
             volumes: None,
             taken: None,
             outcome: None,
+            receives: None,
+            sending: None,
             new_attempt,
             seen_revision: 0,
             rests_until: 0,

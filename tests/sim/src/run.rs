@@ -104,6 +104,7 @@ pub struct Summary {
     freezes: u64,
     pub thaws: u64,
     starts: u64,
+    pub migrations: u64,
     elections: u64,
     max_rest_ms: u64,
 }
@@ -118,6 +119,7 @@ impl Summary {
             freezes: counts.freezes,
             thaws: counts.thaws,
             starts: counts.starts,
+            migrations: counts.migrations,
             elections: counts.elections,
             ..Self::default()
         }
@@ -134,6 +136,7 @@ impl Summary {
         self.freezes += one.freezes;
         self.thaws += one.thaws;
         self.starts += one.starts;
+        self.migrations += one.migrations;
         self.elections += one.elections;
         self.max_rest_ms = self.max_rest_ms.max(lived.rested_after_ms);
     }

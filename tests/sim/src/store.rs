@@ -13,6 +13,9 @@ use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_types::{Epoch, HostId, Timings};
 
+/// What the commit of a migration is called in the log.
+pub const HAND_OVER: &str = "live migration";
+
 /// The author of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum By {

@@ -23,7 +23,7 @@ const RARE: [(Break, u64); 8] = [
 fn hundreds_of_seeds_break_no_rule() {
     let (sum, failed) = play(1, 500, None);
     assert!(failed.is_empty(), "{failed:#?}");
-    let happened = sum.fences > 20 && sum.failovers > 20 && sum.thaws > 20;
+    let happened = sum.fences > 20 && sum.failovers > 20 && sum.thaws > 20 && sum.migrations > 100;
     assert!(happened, "too little happened: {sum:?}");
 }
 

@@ -40,6 +40,10 @@ enum Command {
     Ha(ha::torture::Options),
     /// Guests with replicated disks, under faults of both copies. No acknowledged write may get lost.
     Disks(ha::replicas::torture::Options),
+    /// Live migrations with shared, replicated and local disks, first in a row, then with a fault in each.
+    Migrate(ha::migration::torture::Options),
+    /// Empties a host with busy guests, and measures their pauses.
+    Drain(ha::migration::drain::Options),
     /// Killed servers and QEMUs: how soon the reported state is correct again.
     Comeback(comeback::Options),
     /// Hundreds of VMs in one private network on one host.
@@ -86,6 +90,10 @@ fn main() -> ExitCode {
         Command::Disks(options) => {
             ha::replicas::torture::run(&options).and_then(|report| print(&report, report.is_success()))
         }
+        Command::Migrate(options) => {
+            ha::migration::torture::run(&options).and_then(|report| print(&report, report.is_success()))
+        }
+        Command::Drain(options) => ha::migration::drain::run(&options).and_then(|report| print(&report, true)),
         Command::Comeback(options) => {
             block_on(comeback::run(&options)).and_then(|report| print(&report, report.is_success()))
         }

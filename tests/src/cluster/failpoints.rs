@@ -70,6 +70,8 @@ impl Failpoints {
     fn names(&self, of_clusters: bool) -> Vec<&'static str> {
         let all = plasmavmc_server::failpoint::NAMES.iter().copied();
         let is_of_clusters = |name: &str| OF_CLUSTERS.iter().any(|start| name.starts_with(start));
+        // `torture migrate` reaches these.
+        let all = all.filter(|name| !name.starts_with("migration-"));
         all.filter(|name| self.wants(name) && is_of_clusters(name) == of_clusters)
             .collect()
     }

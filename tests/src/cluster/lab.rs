@@ -164,6 +164,14 @@ impl HostedCluster {
         Ok(cluster)
     }
 
+    /// Hosts with everything that a migration may meet: a shared pool, failpoints, and reboots.
+    pub fn build_for_migrations(size: usize) -> Result<Self> {
+        let mut cluster = Self::build_with_pool(size, DiskPlan::Directory)?;
+        cluster.lab.hosts().iter().try_for_each(|host| host.own_identity())?;
+        cluster.programs = Programs::mortal()?;
+        Ok(cluster)
+    }
+
     /// Waits until one host receives the next heartbeat of another. From then on it can confirm that the other host was
     /// alive.
     pub async fn until_heartbeats(&self, asked: usize, host: usize) -> Result<()> {

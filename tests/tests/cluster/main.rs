@@ -20,6 +20,7 @@ mod images;
 mod install;
 mod lan;
 mod life;
+mod migration;
 mod one_way;
 mod partition;
 mod private_network;

@@ -2,9 +2,7 @@
 //!
 //! Must never: let the guest go on here once the record gives it to the destination.
 
-use plasmavmc_types::CopyState;
-
-use super::super::left;
+use super::super::migration::after_migration;
 use super::{Action, Facts, Guest, HandOver, Qemu};
 
 pub(super) fn step(facts: &Facts<'_>, qemu: &Qemu) -> Option<Action> {
@@ -32,21 +30,11 @@ fn stay(facts: &Facts<'_>) -> Option<Action> {
     facts.commit(next)
 }
 
-/// Gives the VM to the destination. The other copies are equal now, but the destination writes only to its own.
+/// Gives the VM to the destination.
 fn give(facts: &Facts<'_>) -> Option<Action> {
     let known = facts.known;
     let to = known.copies.value.moving?.to;
-    let mut next = known.next()?;
-    for (host, copy) in &mut next.copies {
-        if *host == to {
-            continue;
-        }
-        if copy.state == CopyState::In {
-            *copy = left(copy, false, facts.now_ms);
-        } else {
-            copy.full = true;
-        }
-    }
+    let next = after_migration(known.next()?, to, facts.now_ms);
     let write = known.give_to(to, *facts.write(next))?;
     Some(Action::Commit(Box::new(write)))
 }

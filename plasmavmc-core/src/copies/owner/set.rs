@@ -20,6 +20,8 @@ pub(super) fn leave(facts: &Facts<'_>, qemu: &Qemu) -> Option<Action> {
         .find(|(host, copy)| !is_kept(host, copy))?;
     let mut next = known.next()?;
     next.copies.insert(host, left(copy, false, facts.now_ms));
+    // The guest is paused and resumed for this, which must not meet the commit of a migration.
+    next.moving = None;
     facts.commit(next)
 }
 

@@ -201,6 +201,8 @@ fn word(action: Option<&HostAction>) -> String {
                 Why::FinishOrder(_) => "finish",
                 Why::FailOrder(_) => "fail",
                 Why::Settle => "settle",
+                Why::Migration => "migration",
+                Why::HandOver => "hand over",
             };
             status.map_or(why.to_owned(), |status| format!("{why} {status}"))
         }
@@ -211,6 +213,10 @@ fn word(action: Option<&HostAction>) -> String {
         HostAction::Cont { .. } => "cont".to_owned(),
         HostAction::Leave { .. } => "leave".to_owned(),
         HostAction::Pause { .. } => "pause".to_owned(),
+        HostAction::Receive { .. } => "receive".to_owned(),
+        HostAction::Send { .. } => "send".to_owned(),
+        HostAction::Arrive { .. } => "arrive".to_owned(),
+        HostAction::Stay { .. } => "stay".to_owned(),
         HostAction::Resume { .. } => "resume".to_owned(),
         HostAction::Freeze { .. } => "freeze".to_owned(),
         HostAction::Thaw { .. } => "thaw".to_owned(),

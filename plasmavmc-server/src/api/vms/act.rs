@@ -1,13 +1,15 @@
 //! Every action on an existing VM. The rules of the life cycle admit it on the stored state, and one transaction that
 //! compares this state begins it.
 
+use std::num::NonZeroU64;
+
 use plasmavmc_core::code::Code;
 use plasmavmc_core::lifecycle::{Admission, Rejection, admit, admit_delete};
 use plasmavmc_core::placement::lacks_at_home;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::visible;
+use plasmavmc_core::{migration, visible};
 use plasmavmc_proto::api;
-use plasmavmc_types::{OperationId, OperationKind, OperationState, VmId, VmName, VmRecord};
+use plasmavmc_types::{Migration, OperationId, OperationKind, VmId, VmName, VmRecord};
 use uuid::Uuid;
 
 use super::{TRIES, wait_for_done};
@@ -15,7 +17,7 @@ use crate::api::backend::Backend;
 use crate::api::caller::Caller;
 use crate::api::error::ApiError;
 use crate::api::requests::Asked;
-use crate::api::show;
+use crate::api::{find_host, show};
 use crate::clock::wall_ms;
 use crate::failpoint;
 use crate::store::{Transaction, WriteError, commit};
@@ -32,6 +34,9 @@ pub struct Order {
     pub force_delete: bool,
     /// Keep the disks of a deleted VM where they are.
     pub keep_disks: bool,
+    /// Where a migration goes; `None`: to the best host.
+    pub destination: Option<String>,
+    pub bandwidth_mb: Option<NonZeroU64>,
     /// The expected generation; 0: any.
     pub generation: u64,
     /// 0: the default.
@@ -46,6 +51,8 @@ impl Order {
             kind,
             force_delete: false,
             keep_disks: false,
+            destination: None,
+            bandwidth_mb: None,
             generation: 0,
             timeout_s,
             waits,
@@ -81,8 +88,8 @@ async fn begun(backend: &Backend, order: &Order, asked: &Asked) -> Result<Operat
         if let Some(first) = asked.answered(backend)? {
             return first.operation.ok_or_else(|| ApiError::RequestOutlived(asked.id()));
         }
-        let decided = decide(backend, order)?;
         let id = OperationId::from_uuid(Uuid::new_v4());
+        let decided = decide(backend, order, id)?;
         match failpoint::ORDER
             .around(commit(&*backend.kv, decided.write(order, id, asked)))
             .await
@@ -108,9 +115,10 @@ struct Decided {
     vm: VmId,
     name: VmName,
     admission: Admission,
+    migration: Option<Migration>,
 }
 
-fn decide(backend: &Backend, order: &Order) -> Result<Decided, ApiError> {
+fn decide(backend: &Backend, order: &Order, operation: OperationId) -> Result<Decided, ApiError> {
     backend.look(|view, heard| {
         let id = backend.find_vm(view, &order.vm)?;
         let not_found = || ApiError::VmNotFound(order.vm.clone());
@@ -132,7 +140,23 @@ fn decide(backend: &Backend, order: &Order) -> Result<Decided, ApiError> {
         if order.keep_disks {
             admission.record = admission.record.map(VmRecord::keeping_disks);
         }
+        let mut migration = None;
+        if order.kind == OperationKind::Migrate {
+            let request = migration::Request {
+                vm: id,
+                to: order
+                    .destination
+                    .as_ref()
+                    .map(|host| find_host(view, host))
+                    .transpose()?,
+                bandwidth_mb: order.bandwidth_mb,
+                operation,
+            };
+            let prepared = migration.insert(migration::prepare(&backend.scope.told(view), heard, request)?);
+            admission.step = migration::first_step(view, id, prepared);
+        }
         Ok(Decided {
+            migration,
             vm: id,
             name: record.spec().name.clone(),
             admission,
@@ -160,13 +184,21 @@ fn refuse_last_stop(view: &ClusterView, vm: VmId, name: &VmName) -> Result<(), R
 
 impl Decided {
     fn write(self, order: &Order, id: OperationId, asked: &Asked) -> Transaction {
-        let Self { vm, name, admission } = self;
+        let Self {
+            vm,
+            name,
+            admission,
+            migration,
+        } = self;
         let now_ms = wall_ms();
         let mut operation = admission.operation(id, order.kind, vm, name, now_ms);
         if order.timeout_s > 0 {
             operation.deadline_ms = now_ms.saturating_add(u64::from(order.timeout_s) * 1000);
         }
-        debug_assert!(!matches!(operation.state, OperationState::Running));
-        asked.note(admission.into_change(operation), vm, Some(id))
+        let write = admission.into_change(operation);
+        let write = migration
+            .into_iter()
+            .fold(write, |write, it| migration::begin(write, vm, it));
+        asked.note(write, vm, Some(id))
     }
 }

@@ -1,5 +1,7 @@
 //! The service: translates messages to calls.
 
+use std::num::NonZeroU64;
+
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use plasmavmc_proto::api::vm_service_server::VmService;
@@ -157,6 +159,20 @@ impl VmService for Api {
             "ResumeVm",
             |_: &ResumeVmRequest| OperationKind::Resume,
             |_: &_| 0
+        )
+    }
+
+    async fn migrate_vm(&self, request: Request<api::MigrateVmRequest>) -> Result<Response<Operation>, Status> {
+        order!(
+            self,
+            request,
+            "MigrateVm",
+            |_: &_| OperationKind::Migrate,
+            |request: &api::MigrateVmRequest| request.timeout_s,
+            |order: &mut Order, request: &api::MigrateVmRequest| {
+                order.destination = Some(request.host.clone()).filter(|host| !host.is_empty());
+                order.bandwidth_mb = NonZeroU64::new(request.bandwidth_mb);
+            }
         )
     }
 

@@ -279,7 +279,7 @@ fn is_same(one: &api::Vm, other: &api::Vm) -> bool {
 /// The VMs that these changes affect.
 fn touched(changes: &[Change]) -> BTreeSet<VmId> {
     let vm = |change: &Change| match &change.key {
-        Key::VmRecord(vm) | Key::Placement(vm) | Key::Status(vm) | Key::Copies(vm) => Some(*vm),
+        Key::VmRecord(vm) | Key::Placement(vm) | Key::Status(vm) | Key::Copies(vm) | Key::Migration(vm) => Some(*vm),
         Key::Operation(_) => match change.after.as_ref().or(change.before.as_ref()) {
             Some(Entry::Operation(_, operation)) => Some(operation.vm),
             _ => None,

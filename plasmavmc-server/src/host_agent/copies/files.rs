@@ -45,6 +45,8 @@ pub(super) struct Files {
     spec: VmSpec,
     placed: Placed,
     paths: Vec<PathBuf>,
+    /// Where a QEMU that has run here may have left the VM's UEFI variables.
+    uefi_vars: Vec<PathBuf>,
     /// The pool of `notes`.
     pool: PoolName,
     notes: PathBuf,
@@ -67,7 +69,9 @@ impl Files {
             let volumes = spec.own_volumes();
             let path = |volume: &Volume| Ok(pools.mounted(&volume.pool)?.join(volume.file_name(vm)));
             let pool = own.first().ok_or_else(|| io::Error::other("the VM has no disk"))?;
+            let directories = own.iter().filter_map(|pool| pools.directory(pool));
             Ok(Self {
+                uefi_vars: directories.map(|pool| pool.join(Volume::uefi_vars_file(vm))).collect(),
                 paths: volumes.iter().map(path).collect::<Result<_, PoolError>>()?,
                 placed: Placed {
                     images: pools.place(vm, &spec, &volumes),
@@ -172,6 +176,7 @@ impl Files {
             files
                 .paths
                 .iter()
+                .chain(&files.uefi_vars)
                 .try_for_each(|path| unless_gone(fs::remove_file(path)))?;
             files.sync_directories()
         })

@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use plasmavmc_core::copies::replica::{self, PoolDisk, Process, is_trusted};
 use plasmavmc_core::copies::{Known, owner, record, told};
+use plasmavmc_core::migration;
 use plasmavmc_core::view::{ClusterView, Heard};
 use plasmavmc_kvm::copies::Copies;
 use plasmavmc_kvm::machine::Machine;
-use plasmavmc_types::{BootId, CopiesEpoch, HostId, VmId, VmSpec};
+use plasmavmc_types::{BootId, CopiesEpoch, HostId, QemuRunState, VmId, VmSpec};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
@@ -86,7 +87,7 @@ impl Keeper {
             let due = match stepped {
                 Ok(true) => Some(Instant::now()),
                 Ok(false) => self.running.as_ref().and_then(Running::due),
-                Err(error) => Some(Instant::now() + self.failed(&error, failures)),
+                Err(error) => Some(Instant::now() + self.failed(&error, failures).await),
             };
             if failures == 0 {
                 *self.shared.problem.lock() = self.running.as_ref().and_then(Running::problem);
@@ -111,16 +112,41 @@ impl Keeper {
     }
 
     /// Returns how long to pause.
-    fn failed(&mut self, error: &KeeperError, failures: u32) -> Duration {
+    async fn failed(&mut self, error: &KeeperError, failures: u32) -> Duration {
         let problem = chain(error);
         if failures == 1 && !matches!(error, KeeperError::Write(WriteError::Raced)) || failures == TOLD_AFTER {
             tracing::warn!(vm = %self.vm, problem, "a step with the copies of its disks has failed");
         }
         if failures >= TOLD_AFTER {
             self.refuse(&problem);
+            // A server that has just started gets its session in a moment.
+            if !matches!(error, KeeperError::NoSession) {
+                // The next failure tries it again.
+                let _ = self.give_up_migration(&problem).await;
+            }
             *self.shared.problem.lock() = Some(problem);
         }
         (FIRST_PAUSE * 2_u32.pow(failures.min(10) - 1)).min(LONGEST_PAUSE)
+    }
+
+    /// Ends a migration of the VM from or to this host, because its disks cannot be copied.
+    async fn give_up_migration(&mut self, why: &str) -> Result<(), KeeperError> {
+        let write = self.parts.cache.read(|view| {
+            let vm = view.vms.get(&self.vm).filter(|vm| vm.concerns(self.parts.host))?;
+            let record = vm.migration.as_ref()?;
+            let why = format!("the copies of its disks: {why}");
+            Some(migration::give_up(
+                self.vm,
+                record,
+                view.migration_of(self.vm),
+                &why,
+                wall_ms(),
+            ))
+        });
+        match write {
+            Some(write) => self.parts.commit(write).await.map(drop),
+            None => Ok(()),
+        }
     }
 
     /// Answers those who wait. A send fails only if they have given up.
@@ -219,6 +245,10 @@ impl Keeper {
             Ok((copy, files)) => (copy, Some(files)),
             // The deletion of a VM does not wait for a pool that this host cannot use.
             Err(KeeperError::Pool(_) | KeeperError::SamePool(_)) if known.is_deleted() => return Ok(found),
+            // These are the files of another host. A copy that is given up leaves the record without them.
+            Err(KeeperError::SamePool(_)) if known.copy(self.parts.host).is_some_and(|copy| copy.drop) => {
+                return Ok(found);
+            }
             Err(error) => return Err(error),
         };
         if known.copy(self.parts.host).is_some_and(is_trusted) {
@@ -269,9 +299,9 @@ impl Keeper {
             }
             None => self.starting.is_some(),
         };
-        let stored = view.vms.get(&self.vm).and_then(|vm| vm.record.as_ref());
-        let spec = stored.map(|stored| stored.value.spec());
-        let Some(spec) = spec.filter(|spec| spec.is_replicated()).filter(is_due) else {
+        let stored = view.vms.get(&self.vm).filter(|vm| record::is_wanted(vm));
+        let spec = stored.and_then(|vm| Some(vm.record.as_ref()?.value.spec()));
+        let Some(spec) = spec.filter(is_due) else {
             self.let_start(false);
             return Ok(false);
         };
@@ -404,7 +434,12 @@ impl Keeper {
         boot: BootId,
         machine: &Machine,
     ) -> Result<bool, KeeperError> {
-        if !is_claimed(known.view, machine) {
+        let is_sent = matches!(
+            machine.state().borrow().qemu,
+            QemuRunState::FinishMigrate | QemuRunState::PostMigrate
+        );
+        // QEMU may have given up its disks, or not have taken them yet.
+        if !is_claimed(known.view, machine) || known.is_switching() || is_sent {
             return Ok(false);
         }
         let mut running = match self.running.take() {
@@ -455,6 +490,13 @@ impl Keeper {
             }
             Some(action) => running.carry_out(known, &action).await?,
             None if qemu.is_frozen => return Ok(false),
+            None if known.copies.value.moving.is_some() => return Ok(false),
+            None if let Some(write) = known.ready_to_migrate().filter(|_| qemu.join.is_none()) => {
+                self.commit(write).await?;
+            }
+            None if let Some(why) = known.destination().and_then(|host| running.keeps_failing(host)) => {
+                self.give_up_migration(&why).await?;
+            }
             None => {
                 if running.grow(known).await? {
                     return Ok(true);

@@ -27,11 +27,11 @@ use std::time::Duration;
 
 use chainfire::kv::Kv;
 use parking_lot::Mutex;
-use plasmavmc_core::copies::Known;
+use plasmavmc_core::copies::{Known, record};
 use plasmavmc_core::session::Rights;
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_kvm::copies::{CopiesError, ReplicaKey};
+use plasmavmc_kvm::copies::{Copies, CopiesError, ReplicaKey};
 use plasmavmc_kvm::machine::{Machine, MachineError};
 use plasmavmc_proto::node::{OpenReplicaRequest, OpenReplicaResponse};
 use plasmavmc_storage::replica::ReplicaError;
@@ -235,10 +235,9 @@ impl Keepers {
             .placement
             .as_ref()
             .is_some_and(|at| at.value.host == self.parts.host);
-        match (&known.copies, &known.record) {
-            (Some(copies), _) => is_owner || copies.value.copies.contains_key(&self.parts.host),
-            (None, Some(record)) => is_owner && record.value.spec().is_replicated(),
-            (None, None) => false,
+        match &known.copies {
+            Some(copies) => is_owner || copies.value.copies.contains_key(&self.parts.host),
+            None => is_owner && record::is_wanted(known),
         }
     }
 
@@ -295,6 +294,35 @@ impl Keepers {
         let answer = timeout(READY_WITHIN, asked).await.ok().flatten();
         let answer = answer.unwrap_or_else(|| Err("they are not ready yet".to_owned()));
         answer.map_err(StartError::Copies)
+    }
+
+    /// Lets the QEMU that waits for the memory of a VM mark what its guest will write. The other copies are equal when
+    /// it arrives, so they need only that to join again.
+    pub async fn before_receiving(&self, vm: VmId, spec: &VmSpec) -> Result<(), StartError> {
+        let others: Vec<CopiesEpoch> = self.parts.cache.read(|view| {
+            let known = Known::of(view, vm);
+            let others = known.iter().flat_map(|known| known.in_set_except(self.parts.host));
+            others.map(|(_, copy)| copy.id).collect()
+        });
+        let track = async |copy: CopiesEpoch| {
+            let copies = Copies::connect(&self.parts.directory_of(vm), spec, self.parts.user()).await?;
+            let tracked = copies.track(&copy.to_string()).await;
+            copies.close().await;
+            tracked
+        };
+        for copy in others {
+            track(copy).await.map_err(|error| StartError::Copies(chain(&error)))?;
+        }
+        Ok(())
+    }
+
+    /// Returns once no program of a replica has the disks of a VM open that has migrated here.
+    pub async fn before_arrival(&self, vm: VmId) -> Result<(), StartError> {
+        if self.parts.cache.read(|view| Known::of(view, vm).is_none()) {
+            return Ok(());
+        }
+        let closed = files::close_all(&self.parts, |other| other == vm).await;
+        closed.map_err(|error| StartError::Copies(chain(&error)))
     }
 
     /// The copy that the files of a VM on this host are. If their pool was restored, it counts as known from now on, so

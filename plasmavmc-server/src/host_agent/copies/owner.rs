@@ -212,6 +212,12 @@ impl Running {
         failure.or(self.not_grown.as_ref().map(|(_, why)| why)).cloned()
     }
 
+    /// Why the copy on this host cannot join, if that has failed four times in a row.
+    pub fn keeps_failing(&self, host: HostId) -> Option<String> {
+        let failure = self.failures.get(&host).filter(|it| it.pause >= JOIN_AGAIN[0] * 8)?;
+        Some(failure.text.clone())
+    }
+
     fn names(&self) -> Vec<ReplicaName> {
         self.members.values().map(|member| member.name.clone()).collect()
     }
@@ -297,7 +303,7 @@ impl Running {
             has_failed_disk: has_failed_disk && known.spec().is_some_and(|spec| spec.ha != HaPolicy::Off),
             replicas: self.members.iter().map(replica).collect(),
             join: self.joining.as_ref().map(|joining| joining.join),
-            hand_over: None,
+            hand_over: known.hand_over(),
         }
     }
 

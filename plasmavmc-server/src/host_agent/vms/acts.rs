@@ -14,7 +14,7 @@ use super::guest::GuestSeen;
 use super::observe::{observe, process_of};
 use super::ready::Ready;
 use super::work::{self, Failed, News};
-use super::{Vms, health};
+use super::{Vms, health, migrate};
 use crate::chain::chain;
 use crate::clock::wall_ms;
 use crate::failpoint;
@@ -41,15 +41,11 @@ impl Vms {
             }
             HostAction::ChangeDevice { .. } => self.change_device(&action, here),
             HostAction::RemoveDisks { vm, attempt } => self.remove_disks(vm, attempt, here),
-            HostAction::Cont { vm, attempt } => {
-                if let Some(machine) = self.machine_of(vm, attempt) {
-                    let number = self.begin(vm, Doing::Cont);
-                    self.spawn(async move {
-                        let result = work::let_loose(machine).await;
-                        News::Acted { vm, number, result }
-                    });
-                }
-            }
+            HostAction::Cont { vm, attempt } => self.act_on(vm, attempt, Doing::Cont, work::let_loose),
+            HostAction::Receive { vm, attempt, leased } => self.receive(vm, attempt, leased, here),
+            HostAction::Send { vm, attempt } => self.send(vm, attempt, here),
+            HostAction::Arrive { vm, attempt } => self.arrive(vm, attempt),
+            HostAction::Stay { vm, attempt } => self.act_on(vm, attempt, Doing::Cont, migrate::stay),
             HostAction::Pause { vm, attempt } => self.pause_for_room(vm, attempt),
             HostAction::Resume { vm, attempt } => self.resume_with_room(vm, attempt),
             HostAction::Freeze { vm, attempt } => {
@@ -73,14 +69,8 @@ impl Vms {
                 }
             }
             HostAction::Kill { vm, attempt, why } => {
-                if let Some(machine) = self.machine_of(vm, attempt) {
-                    tracing::info!(%vm, %attempt, ?why, "killing it");
-                    let number = self.begin(vm, Doing::Kill);
-                    self.spawn(async move {
-                        let result = work::kill(machine).await;
-                        News::Acted { vm, number, result }
-                    });
-                }
+                tracing::info!(%vm, %attempt, ?why, "killing it");
+                self.act_on(vm, attempt, Doing::Kill, work::kill);
             }
             HostAction::Order(ordered) => self.order(*ordered, here),
             HostAction::Leave { vm, attempt, until_ms } => self.leave(vm, attempt, until_ms, here),
@@ -90,6 +80,20 @@ impl Vms {
                 self.entries.entry(vm).or_default();
                 self.look_at(vm, Instant::now() + left);
             }
+        }
+    }
+
+    /// Starts work on the machine of an attempt, if it is still there.
+    pub(super) fn act_on<F>(&mut self, vm: VmId, attempt: AttemptId, doing: Doing, work: impl FnOnce(Machine) -> F)
+    where
+        F: Future<Output = Result<(), String>> + Send + 'static,
+    {
+        if let Some(work) = self.machine_of(vm, attempt).map(work) {
+            let number = self.begin(vm, doing);
+            self.spawn(async move {
+                let result = work.await;
+                News::Acted { vm, number, result }
+            });
         }
     }
 
@@ -141,6 +145,8 @@ impl Vms {
             Why::FinishOrder(_) | Why::FailOrder(_) => failpoint::OPERATION,
             Why::Settle => failpoint::POWER,
             Why::Report => failpoint::STATUS,
+            Why::Migration => failpoint::MIGRATION,
+            Why::HandOver => failpoint::HAND_OVER,
         };
         let (kv, room) = (Arc::clone(&self.parts.kv), Arc::clone(&self.writes));
         self.spawn(async move {
@@ -233,6 +239,7 @@ impl Vms {
                     self.rest(vm);
                 }
             }
+            News::Sending { vm, ends, sending } => self.note_sending(vm, ends, sending),
             News::Frozen { vm, attempt } => self.note_frozen(vm, attempt),
             News::Held { vm, number, result } => self.held(vm, number, result),
             News::LookedAgain { vm, number, found } => {
@@ -252,7 +259,7 @@ impl Vms {
         }
     }
 
-    fn note_guest(&mut self, vm: VmId, attempt: AttemptId, guest: GuestSeen) {
+    pub(super) fn note_guest(&mut self, vm: VmId, attempt: AttemptId, guest: GuestSeen) {
         if let Some(holding) = self.holding_of(vm, attempt) {
             holding.guest = guest;
             holding.refresh();
@@ -281,7 +288,7 @@ impl Vms {
         }
     }
 
-    fn ended(&mut self, vm: VmId, number: u64) -> bool {
+    pub(super) fn ended(&mut self, vm: VmId, number: u64) -> bool {
         self.dirty.insert(vm);
         let Some(entry) = self.entries.get_mut(&vm) else {
             return false;

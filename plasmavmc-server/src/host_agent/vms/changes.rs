@@ -16,7 +16,7 @@ impl Vms {
         let mut is_about_vms = false;
         for change in batch {
             match &change.key {
-                Key::VmRecord(vm) | Key::Placement(vm) | Key::Status(vm) | Key::Copies(vm) => {
+                Key::VmRecord(vm) | Key::Placement(vm) | Key::Status(vm) | Key::Copies(vm) | Key::Migration(vm) => {
                     self.dirty.insert(*vm);
                     is_about_vms = true;
                     if let Some(record) = last_of(change) {
@@ -72,7 +72,7 @@ impl Vms {
         let host = self.parts.host;
         let placed: Vec<VmId> = self.parts.cache.read(|view| {
             let vms = view.vms.iter();
-            let here = vms.filter(|(_, vm)| vm.placement.as_ref().is_some_and(|at| at.value.host == host));
+            let here = vms.filter(|(_, vm)| vm.concerns(host));
             here.map(|(vm, _)| *vm).collect()
         });
         self.dirty.extend(placed);

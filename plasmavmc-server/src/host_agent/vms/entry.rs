@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use plasmavmc_core::reconcile::{Doing, Holding as Lease, LaunchFailure, Local, Machine as Seen, Outcome, Unchanged};
+use plasmavmc_core::reconcile::{
+    Doing, Holding as Lease, LaunchFailure, Local, Machine as Seen, Outcome, Sending, Unchanged,
+};
 use plasmavmc_core::room::Room;
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_types::{AttemptId, Generation, OperationId, QemuProcess, Usage, VmSpec, Volume};
@@ -87,6 +89,8 @@ pub struct Entry {
     pub unchanged: Option<(Generation, Vec<Unchanged>)>,
     pub taken: Option<OperationId>,
     pub outcome: Option<Outcome>,
+    pub receives: Option<AttemptId>,
+    pub sending: Option<(OperationId, Sending)>,
     pub new_attempt: AttemptId,
     pub seen_revision: u64,
     /// The store has no record of the VM.
@@ -123,6 +127,8 @@ impl Default for Entry {
             unchanged: None,
             taken: None,
             outcome: None,
+            receives: None,
+            sending: None,
             new_attempt: fresh_attempt(),
             seen_revision: 0,
             is_orphan: false,
@@ -156,6 +162,8 @@ impl Entry {
             unchanged: self.unchanged.clone(),
             taken: self.taken,
             outcome: self.outcome.clone(),
+            receives: self.receives,
+            sending: self.sending.clone(),
             lease_unsure: self.lease_unsure,
             unsettled_status: self.unsettled_status,
             new_attempt: self.new_attempt,

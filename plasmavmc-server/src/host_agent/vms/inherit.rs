@@ -102,8 +102,8 @@ impl Vms {
         self.mark_all();
     }
 
-    /// What the previous server process stored about the guest, if it has kept running.
-    fn guest_told_before(&self, vm: VmId, attempt: AttemptId) -> GuestSeen {
+    /// What the previous server process or the previous host stored about the guest, if it has kept running.
+    pub(super) fn guest_told_before(&self, vm: VmId, attempt: AttemptId) -> GuestSeen {
         self.parts.cache.read(|view| {
             let status = view.vms.get(&vm).and_then(|vm| vm.status.as_ref());
             let same = status.filter(|status| status.value.attempt == attempt);

@@ -22,6 +22,7 @@ mod guest;
 mod health;
 mod inherit;
 mod leases;
+mod migrate;
 mod observe;
 mod orders;
 mod ready;
@@ -38,6 +39,7 @@ use plasmavmc_core::room::Pools;
 use plasmavmc_core::session::Rights;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_types::{HostId, Usage, VmId};
+use rustls::ClientConfig;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -83,6 +85,7 @@ pub struct Parts {
     pub consoles: ConsoleHub,
     pub installer: Installer,
     pub keepers: Keepers,
+    pub tls: Arc<ClientConfig>,
     pub stop: CancellationToken,
 }
 
@@ -255,8 +258,11 @@ impl Vms {
     fn mind(&mut self, vm: VmId, here_vm: &HereVm, here: &Here, now: Instant) {
         let record = here_vm.stored.record.as_ref();
         self.entries.entry(vm).or_default().is_orphan = record.is_none();
-        self.mind_agent(vm, record.map(|record| record.value.spec().agent));
-        self.mind_ready(vm, record.and_then(|record| record.value.spec().ready_when.as_ref()));
+        // A guest that migrates here cannot answer yet.
+        if here_vm.stored.migration_to(here.host).is_none() && !here_vm.stored.is_arriving() {
+            self.mind_agent(vm, record.map(|record| record.value.spec().agent));
+            self.mind_ready(vm, record.and_then(|record| record.value.spec().ready_when.as_ref()));
+        }
         if here_vm.waits_for.is_some() {
             self.waiting.insert(vm);
             self.look_at(vm, now + WAITING_EVERY);
@@ -278,12 +284,9 @@ impl Vms {
     /// Collects the stored and local state of these VMs.
     fn collect(&self, view: &ClusterView, ids: &[VmId]) -> Here {
         let host = self.parts.host;
-        let is_placed_here = |vm: &VmId| {
-            let placement = view.vms.get(vm).and_then(|vm| vm.placement.as_ref());
-            placement.is_some_and(|at| at.value.host == host)
-        };
+        let is_ours = |vm: &VmId| view.vms.get(vm).is_some_and(|vm| vm.concerns(host));
         let ours = ids.iter().copied();
-        let ours = ours.filter(|vm| self.entries.contains_key(vm) || is_placed_here(vm));
+        let ours = ours.filter(|vm| self.entries.contains_key(vm) || is_ours(vm));
         let own = (self.rights.session, self.own_lease());
         Here::of(view, host, own, wall_ms(), ours, |vm| match self.entries.get(&vm) {
             Some(entry) => entry.local(&self.parts.provisioner.storage, self.room_of(view, vm)),
@@ -336,9 +339,7 @@ impl Vms {
     /// Drops the entries of VMs that are no longer on this host, so that the number of entries stays bounded.
     fn forget_idle(&mut self, here: &Here) {
         for (vm, here_vm) in &here.vms {
-            let placement = here_vm.stored.placement.as_ref();
-            let is_placed_here = placement.is_some_and(|at| at.value.host == self.parts.host);
-            if !is_placed_here && self.entries.get(vm).is_some_and(entry::Entry::is_idle) {
+            if !here_vm.stored.concerns(self.parts.host) && self.entries.get(vm).is_some_and(entry::Entry::is_idle) {
                 self.forget_timer(*vm);
                 self.waiting.remove(vm);
                 self.entries.remove(vm);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plasmavmc_core::devices::DeviceChange;
-use plasmavmc_core::reconcile::{LaunchFailure, LaunchFailureKind, Outcome, Unchanged};
+use plasmavmc_core::reconcile::{LaunchFailure, LaunchFailureKind, Outcome, Sending, Unchanged};
 use plasmavmc_guard::wire::Refusal;
 use plasmavmc_kvm::adopt::Inheritance;
 use plasmavmc_kvm::image::ImageError;
@@ -16,7 +16,7 @@ use plasmavmc_kvm::refused::Reason;
 use plasmavmc_kvm::runtime::RuntimeError;
 use plasmavmc_kvm::tap::TapError;
 use plasmavmc_net::NetError;
-use plasmavmc_types::{AttemptId, Generation, ReadyWhen, VmId, Volume};
+use plasmavmc_types::{AttemptId, Generation, OperationId, ReadyWhen, VmId, Volume};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::guest::GuestSeen;
@@ -78,6 +78,12 @@ pub enum News {
         vm: VmId,
         number: u64,
         outcome: Option<Outcome>,
+    },
+    /// How far the memory of a VM is sent. `ends`: the number of that work, if it has ended.
+    Sending {
+        vm: VmId,
+        ends: Option<u64>,
+        sending: (OperationId, Sending),
     },
     /// The guard has frozen the VM.
     Frozen { vm: VmId, attempt: AttemptId },
@@ -164,7 +170,7 @@ pub(super) async fn in_turn<'a, T>(
     }
 }
 
-async fn failed(provisioner: &Provisioner, start: &Start, error: StartError) -> Failed {
+pub(super) async fn failed(provisioner: &Provisioner, start: &Start, error: StartError) -> Failed {
     let (vm, attempt) = (start.id, start.attempt);
     // If the storage does not answer now, that is the cause, whatever the error was.
     let places = storage::below(&start.spec, provisioner.pools());

@@ -423,6 +423,29 @@ pub fn copies() -> Copies {
     }
 }
 
+fn migration() -> plasmavmc_types::Migration {
+    let side = |number: u64| plasmavmc_types::MigrationSide {
+        placement: Placement {
+            host: host_id(number.into()),
+            incarnation: Incarnation::from_raw(number + 1),
+        },
+        attempt: AttemptId::from_uuid(uuid(u128::from(number) + 2)),
+        session: number + 10,
+    };
+    let process = QemuProcess {
+        pid: 4711,
+        start_time_ticks: 17,
+    };
+    plasmavmc_types::Migration {
+        operation: OperationId::from_uuid(uuid(5)),
+        from: side(2),
+        to: side(3),
+        copies_disks: true,
+        bandwidth_mb: std::num::NonZeroU64::new(50),
+        receiver: Some(plasmavmc_types::Receiver { process, leased: true }),
+    }
+}
+
 /// One value of each kind, with no field at its default.
 pub fn one_of_each() -> Vec<Entry> {
     let (vm, host) = (vm_id(1), host_id(2));
@@ -443,6 +466,7 @@ pub fn one_of_each() -> Vec<Entry> {
         Entry::Placement(vm, placement),
         Entry::Status(vm, status()),
         Entry::Copies(vm, copies()),
+        Entry::Migration(vm, migration()),
         Entry::PoolStamps(host, [(PoolName::new("default").unwrap(), 17)].into()),
         Entry::Name(VmName::new("web-1").unwrap(), vm),
         Entry::Number(VmNumber::new(101).unwrap(), vm),

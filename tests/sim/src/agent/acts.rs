@@ -9,8 +9,8 @@ use plasmavmc_core::stored::{Entry, Key};
 use plasmavmc_types::{AgentPolicy, AttemptId, Disk, DiskLocation, VmId};
 
 use crate::breaks::Break;
-use crate::host::Work;
-use crate::store::{By, Outcome, ReadFor, Reply, Txn};
+use crate::host::{Run, Work};
+use crate::store::{By, HAND_OVER, Outcome, ReadFor, Reply, Txn};
 use crate::world::{Event, World};
 
 const WRITE_WITHIN_MS: u64 = 3000;
@@ -34,14 +34,12 @@ impl World {
                 ..
             } => {
                 self.check_launch(site, vm, attempt);
-                let record = here.vms.get(&vm).and_then(|vm| vm.stored.record.as_ref());
-                let is_shared = |disk: &Disk| matches!(&disk.location, DiskLocation::Volume { pool, .. } if pool.as_str() == "shared");
-                let shared = record.is_some_and(|record| record.value.spec().disks.iter().any(is_shared));
                 let work = Work::Launch {
                     attempt,
                     incarnation,
                     leased,
-                    shared,
+                    shared: has_shared_disk(here, vm),
+                    receives: false,
                 };
                 self.launch(site, life, vm, work);
             }
@@ -51,13 +49,11 @@ impl World {
                 let takes = self.rng.within(self.setup.delays.act);
                 self.begin(site, life, vm, (Doing::Cont, Work::Cont { attempt }), takes);
             }
-            HostAction::Kill { vm, attempt, why } => {
-                if matches!(why, KillWhy::Superseded { .. } | KillWhy::Deleted) {
-                    self.check_kill(site, vm, "superseded or deleted");
-                }
-                let takes = self.rng.within(self.setup.delays.act);
-                self.begin(site, life, vm, (Doing::Kill, Work::Kill { attempt }), takes);
-            }
+            HostAction::Kill { vm, attempt, why } => self.kill(site, life, (vm, attempt), &why),
+            HostAction::Receive { vm, leased, .. } => self.receive(site, life, (vm, leased), here),
+            HostAction::Send { vm, .. } => self.send(site, life, vm, here),
+            HostAction::Arrive { vm, attempt } => self.begin_going_on(site, life, (vm, attempt), true),
+            HostAction::Stay { vm, attempt } => self.begin_going_on(site, life, (vm, attempt), false),
             // In this model VMs keep their devices.
             HostAction::ChangeDevice { .. } => {}
             HostAction::Pause { vm, attempt } => self.make_room(site, life, (vm, attempt), false),
@@ -87,6 +83,14 @@ impl World {
         }
     }
 
+    fn kill(&mut self, site: usize, life: u64, (vm, attempt): (VmId, AttemptId), why: &KillWhy) {
+        if matches!(why, KillWhy::Superseded { .. } | KillWhy::Deleted) {
+            self.check_kill(site, vm, "superseded or deleted");
+        }
+        let takes = self.rng.within(self.setup.delays.act);
+        self.begin(site, life, vm, (Doing::Kill, Work::Kill { attempt }), takes);
+    }
+
     fn make_room(&mut self, site: usize, life: u64, (vm, attempt): (VmId, AttemptId), goes_on: bool) {
         let takes = self.rng.within(self.setup.delays.act);
         self.begin(site, life, vm, (Doing::Room, Work::Hold { attempt, goes_on }), takes);
@@ -108,7 +112,7 @@ impl World {
         self.look_soon(site, 1);
     }
 
-    fn launch(&mut self, site: usize, life: u64, vm: VmId, work: Work) {
+    pub(super) fn launch(&mut self, site: usize, life: u64, vm: VmId, work: Work) {
         if let Some(entry) = self.entry(site, vm) {
             entry.claimed = None;
             entry.launch_failed = None;
@@ -146,7 +150,7 @@ impl World {
         self.sites[site].server.as_mut()?.entries.get_mut(&vm)
     }
 
-    fn begin(&mut self, site: usize, life: u64, vm: VmId, (doing, work): (Doing, Work), takes: u64) {
+    pub(super) fn begin(&mut self, site: usize, life: u64, vm: VmId, (doing, work): (Doing, Work), takes: u64) {
         let number = self.store.number();
         if let Some(entry) = self.entry(site, vm) {
             entry.doing = Some((doing, number));
@@ -176,7 +180,15 @@ impl World {
             Why::FinishOrder(_) | Why::FailOrder(_) => "end order",
             Why::Settle => "settle",
             Why::Report => "report",
+            Why::Migration => "migration",
+            Why::HandOver => HAND_OVER,
         };
+        if what == HAND_OVER && self.breaks(Break::CommitWithoutRecord) {
+            change
+                .expects
+                .retain(|key, _| !matches!(key, Key::Migration(_) | Key::Operation(_)));
+            change.puts.retain(|put| !matches!(put, Entry::Operation(..)));
+        }
         if what == "claim" {
             let (no_session, no_status) = (
                 self.breaks(Break::ClaimWithoutSession),
@@ -231,6 +243,13 @@ impl World {
                 entry.claimed = None;
                 entry.unsettled_status = entry.unsettled_status.max(entry.compares_status);
                 self.rest(site, vm);
+                let sent = self.sites[site]
+                    .living(vm)
+                    .filter(|qemu| qemu.run == Run::Sent)
+                    .copied();
+                if let Some(sent) = sent.filter(|_| self.breaks(Break::SourceGoesOnEarly)) {
+                    self.go_on(site, vm, sent.attempt);
+                }
             }
         }
         self.look_soon(site, 1);
@@ -384,6 +403,13 @@ impl World {
     }
 }
 
+pub(super) fn has_shared_disk(here: &Here, vm: VmId) -> bool {
+    let record = here.vms.get(&vm).and_then(|vm| vm.stored.record.as_ref());
+    let is_shared =
+        |disk: &Disk| matches!(&disk.location, DiskLocation::Volume { pool, .. } if pool.as_str() == "shared");
+    record.is_some_and(|record| record.value.spec().disks.iter().any(is_shared))
+}
+
 fn word(action: &HostAction) -> String {
     match action {
         HostAction::Launch { incarnation, .. } => format!("launch incarnation {incarnation}"),
@@ -391,6 +417,10 @@ fn word(action: &HostAction) -> String {
         HostAction::ChangeDevice { change, .. } => format!("{change:?}"),
         HostAction::RemoveDisks { .. } => "remove disks".to_owned(),
         HostAction::Cont { .. } => "cont".to_owned(),
+        HostAction::Receive { .. } => "receive".to_owned(),
+        HostAction::Send { .. } => "send".to_owned(),
+        HostAction::Arrive { .. } => "arrive".to_owned(),
+        HostAction::Stay { .. } => "stay".to_owned(),
         HostAction::Pause { .. } => "pause".to_owned(),
         HostAction::Resume { .. } => "resume".to_owned(),
         HostAction::Freeze { .. } => "freeze".to_owned(),

@@ -52,6 +52,11 @@ impl World {
                 true => guard.leased.insert(order.vm),
                 false => guard.leased.remove(&order.vm),
             };
+            // After a migration, this is when the claim is made.
+            let claims = (order.leased && qemu.shared).then_some(qemu.incarnation);
+            if let Some(incarnation) = claims {
+                let _ = self.claim_beside(site, order.vm, incarnation);
+            }
             let (vm_name, name) = (self.vm_name(order.vm), self.sites[site].name.clone());
             let not = if order.leased { "" } else { "not " };
             self.detail(|| format!("the guard of {name} does {not}hold {vm_name} by the lease"));

@@ -202,7 +202,7 @@ impl World {
         let here = &mut self.sites[site];
         here.guard = None;
         let qemus = std::mem::take(&mut here.qemus);
-        for (vm, _) in qemus.iter().filter(|(_, qemu)| qemu.lives() && qemu.shared) {
+        for (vm, _) in qemus.iter().filter(|(_, qemu)| qemu.has_lock()) {
             let held = self.rng.within(self.setup.delays.lock_expiry);
             self.pool.held_until.insert(*vm, self.now_ms + held);
         }

@@ -7,7 +7,8 @@ use plasmavmc_core::reconcile::{Here, Local, Machine, Observed, OwnLease, reconc
 use plasmavmc_core::room::{self, PoolRoom, Room, Space};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_types::{
-    AgentHealth, AgentPolicy, Condition, Exit, GuestFacts, HaPolicy, PauseCause, PoolName, QemuProcess, ShortName, VmId,
+    AgentHealth, AgentPolicy, Condition, Exit, GuestFacts, HaPolicy, PauseCause, PoolName, QemuProcess, QemuRunState,
+    ShortName, VmId,
 };
 
 use crate::breaks::Break;
@@ -45,8 +46,7 @@ impl World {
             .view
             .clone();
         let host = self.sites[site].host;
-        let is_here = |vm: &plasmavmc_core::view::VmView| vm.placement.as_ref().is_some_and(|at| at.value.host == host);
-        let placed = view.vms.iter().filter(|(_, vm)| is_here(vm)).map(|(id, _)| *id);
+        let placed = view.vms.iter().filter(|(_, vm)| vm.concerns(host)).map(|(id, _)| *id);
         let known = self.sites[site]
             .server
             .iter()
@@ -139,6 +139,8 @@ impl World {
             unchanged: None,
             taken: entry.taken,
             outcome: entry.outcome.clone(),
+            receives: entry.receives,
+            sending: entry.sending.clone(),
             new_attempt: entry.new_attempt,
             seen_revision: entry.seen_revision,
             holding: entry.holding.map(|(holding, _)| holding),
@@ -193,7 +195,11 @@ impl World {
                 pid: qemu.pid,
                 start_time_ticks: 1,
             }),
-            qemu: None,
+            qemu: match qemu.run {
+                Run::Incoming { has_memory: false } => Some(QemuRunState::InMigrate),
+                Run::Sent => Some(QemuRunState::PostMigrate),
+                _ => None,
+            },
             agent: self.agent_of(vm, qemu, view),
             guest: GuestFacts::default(),
             ready: None,
@@ -250,8 +256,7 @@ impl World {
             return;
         };
         for (vm, seen) in &here.vms {
-            let is_here = seen.stored.placement.as_ref().is_some_and(|at| at.value.host == host);
-            if !is_here && server.entries.get(vm).is_some_and(Entry::is_idle) {
+            if !seen.stored.concerns(host) && server.entries.get(vm).is_some_and(Entry::is_idle) {
                 server.entries.remove(vm);
             }
         }

@@ -6,6 +6,7 @@
 //!   look    the state of the host, and the decisions based on it
 //!   acts    executes decisions and handles their results
 //!   work    actions on QEMUs
+//!   migrate the two QEMUs of a live migration
 //!   thaw    the two proofs before a guest continues
 //! ```
 //! Must never: make decisions, or use information that this host has not received.
@@ -15,5 +16,6 @@ mod contact;
 mod leasing;
 mod life;
 mod look;
+mod migrate;
 mod thaw;
 mod work;

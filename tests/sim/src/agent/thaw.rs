@@ -107,6 +107,12 @@ impl World {
             return;
         }
         let name = self.sites[site].name.clone();
+        let sent = self.sites[site]
+            .living(vm)
+            .filter(|qemu| qemu.freeze_mark && qemu.run == Run::Sent);
+        if let Some(attempt) = sent.map(|qemu| qemu.attempt) {
+            self.go_on(site, vm, attempt);
+        }
         if let Some(qemu) = self.sites[site].qemus.get_mut(&vm).filter(|qemu| qemu.lives()) {
             if qemu.freeze_mark && matches!(qemu.run, Run::Paused(_)) {
                 qemu.run = Run::Running;

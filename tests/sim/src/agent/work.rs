@@ -47,6 +47,7 @@ impl World {
                 };
                 self.launched(site, vm, *attempt, done);
             }
+            Work::Send(migration) => self.end_sending(site, vm, migration),
             _ if fails || self.do_work(site, vm, &work).is_err() => self.rest(site, vm),
             _ => {}
         }
@@ -72,6 +73,11 @@ impl World {
         let is_done = match work {
             Work::Launch { .. } => return self.spawn_qemu(site, vm, work),
             Work::Cont { attempt } => self.cont(site, vm, *attempt),
+            Work::GoOn { attempt } => self.go_on(site, vm, *attempt),
+            Work::Send(migration) => {
+                self.end_sending(site, vm, migration);
+                true
+            }
             Work::Hold { attempt, goes_on } => self.hold(site, vm, *attempt, *goes_on),
             Work::Kill { attempt } => {
                 if self.sites[site].living(vm).is_some_and(|qemu| qemu.attempt == *attempt)
@@ -117,6 +123,7 @@ impl World {
         match qemu.run {
             Run::Running if !goes_on => qemu.run = Run::Paused(PauseCause::Asked),
             Run::Paused(_) if goes_on && !qemu.freeze_mark => qemu.run = Run::Running,
+            Run::Sent | Run::Incoming { .. } if goes_on => return self.go_on(site, vm, attempt),
             _ => {}
         }
         true
@@ -129,6 +136,7 @@ impl World {
             incarnation,
             leased,
             shared,
+            receives,
         } = work
         else {
             return Ok(());
@@ -147,16 +155,11 @@ impl World {
         if here.living(vm).is_some() {
             return waits("a QEMU of it has the directory");
         }
-        if *shared {
+        if *shared && !receives {
             if let Err(text) = self.claim_beside(site, vm, *incarnation) {
                 return waits(text);
             }
-            let expires = self.pool.held_until.get(&vm).copied().unwrap_or(0);
-            let is_held = self
-                .sites
-                .iter()
-                .any(|other| other.living(vm).is_some_and(|qemu| qemu.shared));
-            if is_held || expires > self.now_ms {
+            if self.is_locked(vm) {
                 return waits("somebody else has the lock of its disk");
             }
         }
@@ -166,7 +169,12 @@ impl World {
             incarnation: *incarnation,
             leased: *leased,
             lease_order: 0,
-            run: Run::Prelaunch,
+            run: if *receives {
+                Run::Incoming { has_memory: false }
+            } else {
+                Run::Prelaunch
+            },
+            memory: 0,
             stopped: false,
             freeze_mark: false,
             shared: *shared,
@@ -187,8 +195,18 @@ impl World {
         Ok(())
     }
 
+    /// Whether a process holds the lock of the VM's disk, or a dead host still does.
+    pub(super) fn is_locked(&self, vm: VmId) -> bool {
+        let expires = self.pool.held_until.get(&vm).copied().unwrap_or(0);
+        expires > self.now_ms
+            || self
+                .sites
+                .iter()
+                .any(|site| site.living(vm).is_some_and(Qemu::has_lock))
+    }
+
     /// `<vm>.claims/<incarnation>`: created exclusively, never overwritten; the highest one wins.
-    fn claim_beside(&mut self, site: usize, vm: VmId, incarnation: Incarnation) -> Result<(), &'static str> {
+    pub(super) fn claim_beside(&mut self, site: usize, vm: VmId, incarnation: Incarnation) -> Result<(), &'static str> {
         let mine = (self.sites[site].host, self.sites[site].instance);
         let claims = self.pool.claims.entry(vm).or_default();
         if claims.keys().next_back().is_some_and(|highest| *highest > incarnation) {
@@ -205,7 +223,7 @@ impl World {
     /// The guest executes for the first time. A leased one may do so only before the lease deadline.
     fn cont(&mut self, site: usize, vm: VmId, attempt: AttemptId) -> bool {
         let local = self.local_ms(site);
-        let no_guard = self.breaks(crate::breaks::Break::NoGuard);
+        let (no_guard, memory) = (self.breaks(crate::breaks::Break::NoGuard), self.store.number());
         let here = &mut self.sites[site];
         let is_ahead = here.guard.as_ref().is_some_and(|guard| guard.deadman.may_thaw(local));
         let Some(qemu) = here
@@ -219,7 +237,7 @@ impl World {
             return false;
         }
         if qemu.run == Run::Prelaunch {
-            (qemu.run, qemu.booted_ms) = (Run::Running, self.now_ms);
+            (qemu.run, qemu.booted_ms, qemu.memory) = (Run::Running, self.now_ms, memory);
             self.counts.starts += 1;
             self.pool.written.insert(vm);
             let incarnation = qemu.incarnation;

@@ -125,14 +125,29 @@ pub fn setup_of(seed: u64, broken: Option<Break>) -> (Setup, Vec<(u64, Outside)>
             .call(at_ms);
         }
     }
-    if is_set_back(seed, profile, broken) {
-        set_back(&mut Rng::new(seed ^ 0xd15c), &setup, &mut events);
-    }
-    if broken.is_none_or(|broken| matches!(broken, Break::GuardSleepsToo | Break::GuardHeldUp)) {
-        events.extend(faults::of_guards(&setup, profile));
-    }
+    add_independent(&setup, profile, broken, &mut events);
     events.push((HEAL_AT_MS, Outside::Heal));
     (setup, events)
+}
+
+/// Adds the events that have random choices of their own, so that the other events of a seed stay the same.
+fn add_independent(setup: &Setup, profile: Profile, broken: Option<Break>, events: &mut Vec<(u64, Outside)>) {
+    let seed = setup.seed;
+    if is_set_back(seed, profile, broken) {
+        set_back(&mut Rng::new(seed ^ 0xd15c), setup, events);
+    }
+    if broken.is_none_or(|broken| matches!(broken, Break::GuardSleepsToo | Break::GuardHeldUp)) {
+        events.extend(faults::of_guards(setup, profile));
+    }
+    if profile != Profile::Gaps && broken.map_or(!seed.is_multiple_of(3), Break::is_of_migrations) {
+        let mut faults = Faults {
+            rng: &mut Rng::new(seed ^ 0x1171),
+            setup,
+            profile,
+            events,
+        };
+        faults.migrations((FAULTS_FROM_MS - 2000, HEAL_AT_MS - 1));
+    }
 }
 
 /// Whether a disk is set back in this simulation. This does not change any other random choice.

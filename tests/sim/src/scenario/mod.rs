@@ -89,6 +89,8 @@ fn how(qemu: &crate::host::Qemu) -> &'static str {
     match qemu.run {
         _ if qemu.stopped || qemu.freeze_mark => "frozen",
         Run::Prelaunch => "prepared",
+        Run::Incoming { .. } => "incoming",
+        Run::Sent => "sent",
         Run::Paused(_) => "paused",
         Run::Shutdown => "powered off",
         Run::Running => "held still",

@@ -283,6 +283,7 @@ impl Reading {
             ["hear-agent", name] => Outside::AgentSilent(vm(name)?, false),
             ["silence-monitor", name] => Outside::MonitorSilent(vm(name)?, true),
             ["hear-monitor", name] => Outside::MonitorSilent(vm(name)?, false),
+            ["migrate", name, to] => Outside::Migrate(vm(name)?, host(to)?),
             ["cancel", name] => Outside::Cancel(vm(name)?),
             ["fill", name] => Outside::Full(host(name)?, true),
             ["empty", name] => Outside::Full(host(name)?, false),

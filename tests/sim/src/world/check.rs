@@ -1,7 +1,8 @@
 //! The invariants, checked against the true state and not against what any component knows.
 //!
 //! ```text
-//!   after every step   I1: of one VM at most one QEMU executes, none of an incarnation below one that has executed
+//!   after every step   I1: of one VM at most one QEMU executes, none of an incarnation below one that has executed,
+//!                      none with memory from before the guest went on elsewhere
 //!   at every commit    I5: no reassignment of a claimed VM without a fence or its owner's report
 //!                      I6: one writer for each key, everything written is compared
 //!                      epochs, incarnations and heartbeats only increase; an owner's report that nothing runs is true
@@ -29,7 +30,7 @@ use plasmavmc_types::{
 mod cold;
 
 use crate::host::{self, Run, Work};
-use crate::store::{By, Txn};
+use crate::store::{By, HAND_OVER, Txn};
 use crate::world::World;
 
 /// The reason of a stop that the guest ignored.
@@ -47,6 +48,8 @@ pub struct Checker {
     pub violations: Vec<Violation>,
     /// The highest incarnation that has executed, by VM.
     pub executed: BTreeMap<VmId, Incarnation>,
+    /// The state of the guest that has executed last, by VM.
+    pub memories: BTreeMap<VmId, u64>,
     /// VMs whose creation was acknowledged, and VMs whose deletion was requested.
     pub acknowledged: BTreeSet<VmId>,
     pub deleted: BTreeSet<VmId>,
@@ -86,6 +89,10 @@ impl World {
                     found.push(("incarnations only go up", text));
                 }
                 *highest = (*highest).max(qemu.incarnation);
+                let newest = self.check.memories.entry(*vm).or_default();
+                if qemu.memory < std::mem::replace(newest, qemu.memory) {
+                    found.push(("never back in time", format!("{vm} executes with older memory")));
+                }
             }
         }
         for (rule, text) in found {
@@ -98,7 +105,7 @@ impl World {
     fn check_locks(&mut self) {
         let mut held: BTreeMap<VmId, usize> = BTreeMap::new();
         for site in self.sites.iter().filter(|site| site.powered) {
-            for (vm, _) in site.qemus.iter().filter(|(_, qemu)| qemu.shared && qemu.lives()) {
+            for (vm, _) in site.qemus.iter().filter(|(_, qemu)| qemu.has_lock()) {
                 *held.entry(*vm).or_default() += 1;
             }
         }
@@ -128,6 +135,8 @@ impl World {
         }
         for put in &txn.change.puts {
             match put {
+                // Only its consequences are checked: the source writes both for the destination.
+                Entry::Placement(..) | Entry::Status(..) if txn.what == HAND_OVER => {}
                 Entry::Placement(vm, placement) => self.check_placement(before, txn, *vm, placement),
                 Entry::Status(vm, status) => self.check_status(before, txn, *vm, status),
                 Entry::Operation(_, operation) => self.check_operation(before, operation),
@@ -401,6 +410,8 @@ impl World {
                 ));
             }
         }
+        let migrating = view.vms.iter().filter(|(_, vm)| vm.migration.is_some());
+        missing.extend(migrating.map(|(vm, _)| format!("the migration of {} is left", self.vm_name(*vm))));
         let open = view.operations.values().filter(|operation| !operation.value.is_ended());
         missing.extend(open.map(|operation| format!("{:?} has not ended", operation.value)));
         for site in &self.sites {

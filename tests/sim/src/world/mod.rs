@@ -63,6 +63,7 @@ pub struct Counts {
     pub freezes: u64,
     pub thaws: u64,
     pub starts: u64,
+    pub migrations: u64,
     pub elections: u64,
 }
 

@@ -7,11 +7,12 @@ use plasmavmc_core::lifecycle::{admit, admit_delete};
 use plasmavmc_core::stored::{Entry, Key};
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::visible;
+use plasmavmc_core::{migration, visible};
 use plasmavmc_types::{
     Departure, Exit, HaPolicy, HostMode, Leaving, ObservedState, OperationKind, PauseCause, Timings, VmId,
 };
 
+use crate::breaks::Break;
 use crate::host::{Qemu, Run};
 use crate::ids;
 use crate::store::{By, Txn};
@@ -58,6 +59,8 @@ pub enum Outside {
     SetBack(usize),
     Create(u64),
     Ask(u64, OperationKind),
+    /// Migrates a VM to this host.
+    Migrate(u64, usize),
     Delete(u64, bool),
     Ha(u64, HaPolicy),
     Mode(usize, HostMode),
@@ -227,6 +230,7 @@ impl World {
             }),
             Outside::Mode(..) | Outside::Depart(..) | Outside::TakeOut(_) => self.call_of_host(call, &view, now_ms),
             Outside::Ask(number, kind) => self.ask(ids::vm(*number), *kind, false, now_ms),
+            Outside::Migrate(number, site) => self.migrate(ids::vm(*number), *site, now_ms),
             Outside::Cancel(number) => {
                 let open = view.open_operations(ids::vm(*number));
                 let vm = view.vms.get(&ids::vm(*number));
@@ -302,6 +306,25 @@ impl World {
         self.operations += 1;
         let operation = admission.operation(ids::operation(self.operations), kind, vm, known.name()?.clone(), now_ms);
         Some(admission.into_change(operation))
+    }
+
+    fn migrate(&mut self, vm: VmId, site: usize, now_ms: u64) -> Option<Transaction> {
+        let admitted = self.ask(vm, OperationKind::Migrate, false, now_ms)?;
+        let request = migration::Request {
+            vm,
+            to: Some(self.sites[site].host),
+            bandwidth_mb: None,
+            operation: ids::operation(self.operations),
+        };
+        let heard = self.heard(self.store.leader?);
+        // This model has no copies of disks.
+        let mut prepared = migration::prepare(self.store.newest(), &heard, request)
+            .ok()
+            .filter(|it| !it.copies_disks)?;
+        if self.breaks(Break::MigrationKeepsIncarnation) {
+            prepared.to.placement.incarnation = prepared.from.placement.incarnation;
+        }
+        Some(migration::begin(admitted, vm, prepared))
     }
 
     /// Logs what a commit means in words.

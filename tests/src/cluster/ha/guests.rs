@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use plasmavmc_proto::api::{CreateVmRequest, Disk, DiskFormat, HaPolicy};
+use plasmavmc_proto::api::{CreateVmRequest, Disk, DiskFormat, HaPolicy, RestartPolicy};
 
 use super::{Entry, Reader};
 use crate::cluster::lab::SHARED_POOL;
@@ -13,6 +13,12 @@ use crate::cluster::{HostedCluster, micro, pool_disk, until};
 /// Long enough for a guest to boot under TCG on a busy machine.
 const COUNTS_WITHIN: Duration = Duration::from_secs(120);
 const DISK_MB: u64 = 8;
+/// For tortures: each power cut and each kill counts as a crash.
+pub const KEEPS_RESTARTING: RestartPolicy = RestartPolicy {
+    never: false,
+    tries: 100,
+    window_s: 60,
+};
 
 /// A guest that counts on its disk from its boot on. The disk has the name of the VM.
 pub fn counting(name: &str) -> Result<CreateVmRequest> {

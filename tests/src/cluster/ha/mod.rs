@@ -6,6 +6,7 @@
 pub mod failover;
 pub mod guests;
 mod ledger;
+pub mod migration;
 pub mod replicas;
 mod sampler;
 mod strikes;

@@ -265,6 +265,21 @@ impl Faults<'_> {
         self.push(at_ms, what);
     }
 
+    /// Migrations within these times. Some meet a fault or a call of their own.
+    pub fn migrations(&mut self, within: (u64, u64)) {
+        for _ in 0..self.rng.within((5, 30)) {
+            let (at_ms, vm, site) = (self.rng.within(within), self.vm(), self.site());
+            self.push(at_ms, Outside::Migrate(vm, site));
+            let meanwhile = at_ms + self.rng.within((0, 3000));
+            match self.rng.below(12) {
+                0 | 1 => self.add(meanwhile),
+                2 | 3 => self.push(meanwhile, Outside::Cancel(vm)),
+                4 => self.call(meanwhile),
+                _ => {}
+            }
+        }
+    }
+
     /// An agent or monitor is silent, or a pool is full, for a while.
     fn silence(&mut self, at_ms: u64, vm: u64, drawn: u64) {
         let (site, until_ms) = (self.site(), at_ms + self.length());

@@ -19,6 +19,7 @@ impl Outside {
                 | Outside::Timings(_)
                 | Outside::Ask(..)
                 | Outside::Delete(..)
+                | Outside::Migrate(..)
                 | Outside::Cancel(_)
         )
     }
@@ -70,6 +71,7 @@ impl World {
             Outside::AgentSilent(number, false) => format!("hear-agent {}", vm(number)),
             Outside::MonitorSilent(number, true) => format!("silence-monitor {}", vm(number)),
             Outside::MonitorSilent(number, false) => format!("hear-monitor {}", vm(number)),
+            Outside::Migrate(number, site) => format!("migrate {} {}", vm(number), host(site)),
             Outside::Cancel(number) => format!("cancel {}", vm(number)),
             Outside::Full(site, true) => format!("fill {}", host(site)),
             Outside::Full(site, false) => format!("empty {}", host(site)),

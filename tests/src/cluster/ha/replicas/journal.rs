@@ -2,7 +2,6 @@
 //!
 //! Must never: miss a line because the QEMU that has logged it is gone.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
@@ -100,19 +99,23 @@ impl Drop for Journal {
 }
 
 async fn follow(logs: Vec<PathBuf>, said: Arc<Mutex<Said>>) {
-    // By inode, which is not used again as long as the file is open. With the end of its last line.
-    let mut open = BTreeMap::<u64, (File, Vec<u8>)>::new();
+    // Oldest first. Each with its inode, which is not used again as long as it is open, and the end of its last line.
+    let mut open = Vec::<(u64, File, Vec<u8>)>::new();
     let mut every = tokio::time::interval(EVERY);
     loop {
         every.tick().await;
         for file in logs.iter().filter_map(|log| File::open(log).ok()) {
-            if let Ok(metadata) = file.metadata() {
-                open.entry(metadata.ino()).or_insert((file, Vec::new()));
+            let inode = file.metadata().map(|metadata| metadata.ino()).ok();
+            if let Some(inode) = inode.filter(|inode| open.iter().all(|(known, ..)| known != inode)) {
+                open.push((inode, file, Vec::new()));
             }
         }
-        for (file, rest) in open.values_mut() {
+        // Newest first: after a migration, the older log is complete before the newer one has a line.
+        for (_, file, rest) in open.iter_mut().rev() {
             // The next try reads what this one could not.
             let _ = file.read_to_end(rest);
+        }
+        for (_, _, rest) in &mut open {
             while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = rest.drain(..=end).collect();
                 said.lock().add(&String::from_utf8_lossy(&line), Instant::now());

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use plasmavmc_proto::api::{DiskFormat, RestartPolicy, Vm};
+use plasmavmc_proto::api::{DiskFormat, Vm};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde::Serialize;
 
+use super::super::guests::KEEPS_RESTARTING;
 use super::super::{Sampler, Striker};
 use super::faults::Fault;
 use super::{Journal, PROTECTED_WITHIN, compare, journaling, until_protected};
@@ -89,12 +90,7 @@ async fn populate(cluster: &HostedCluster, guests: u8) -> Result<Vec<Guest>> {
     let mut all = Vec::new();
     for (number, format) in (0..guests).zip([DiskFormat::Qcow2, DiskFormat::Raw].into_iter().cycle()) {
         let mut request = journaling(&format!("guest-{number}"), format)?;
-        // Each power cut and each kill counts as a crash.
-        request.restart = Some(RestartPolicy {
-            never: false,
-            tries: 100,
-            window_s: 60,
-        });
+        request.restart = Some(KEEPS_RESTARTING);
         let vm = cluster.client(0)?.running(request).await?;
         let journal = Journal::of(cluster, &vm.id);
         all.push(Guest { vm, journal });

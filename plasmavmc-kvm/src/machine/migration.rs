@@ -1,0 +1,380 @@
+//! Live migration: QEMU sends its memory into a socket, and another one reads it from a socket. The caller carries the
+//! bytes between the two, in both directions. If it closes a socket, that QEMU gives up, even if it hangs.
+//!
+//! ```text
+//!   source        describe ------------------> send --------------------> killed, or stay
+//!   destination            launch -> receive --------> has the memory --> arrive, or killed
+//! ```
+//! Only the success of [`Machine::send`] proves that the destination has everything. After a failure, QEMU lets the guest
+//! go on by itself, unless it had finished just then.
+//!
+//! Must never: let a guest go on because of what a QEMU reports. The caller knows which of the two owns it.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU64;
+use std::os::fd::OwnedFd;
+use std::time::Duration;
+
+use plasmavmc_types::{DiskBus, QemuRunState, VmSpec};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::error::MachineError;
+use super::handle::{Done, Machine, Work};
+use super::hands::{Hands, query_status};
+use super::{Action, act, patience};
+use crate::argv::{Accelerator, Incoming, disk_device_id};
+use crate::qmp::{Events, Qmp};
+use crate::runtime::StartRecord;
+
+const MIB: u64 = 1024 * 1024;
+/// QEMU's own default would limit the rate to 1 Gbit/s.
+const UNLIMITED_MB: u64 = 1 << 20;
+/// The name under which QEMU knows the socket.
+const SOCKET: &str = "migration";
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// A migration that has sent nothing for so long has failed.
+const STALLED: Duration = Duration::from_secs(20);
+/// QEMU pauses the guest once it expects to send the rest within the first of these times. If the guest changes its
+/// memory too fast for that, the limit doubles every few passes, up to the second.
+const PAUSE_MS: [u64; 2] = [30, 1920];
+const PASSES_PER_LIMIT: u64 = 2;
+/// With the longest pause, while QEMU slows the guest down more and more.
+const LAST_PASSES: u64 = 10;
+
+/// What another host has to know to start a QEMU that can take the memory of this one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Description {
+    /// With the devices that were added and removed since the start.
+    pub spec: VmSpec,
+    pub incoming: Incoming,
+    pub accelerator: Accelerator,
+    /// The bits that the guest reads with CPUID, by leaf and register.
+    features: BTreeMap<String, u64>,
+}
+
+impl Description {
+    /// Why a guest that runs in this QEMU could crash in the other one. QEMU itself does not check this.
+    pub fn obstacle_in(&self, other: &Self) -> Option<String> {
+        if self.accelerator != other.accelerator {
+            return Some("only one of the two hosts runs it with KVM".to_owned());
+        }
+        let lacking = self.features.iter().filter_map(|(word, bits)| {
+            let lacks = bits & !other.features.get(word).copied().unwrap_or_default();
+            (lacks != 0).then(|| format!("{word} {lacks:#x}"))
+        });
+        let lacking = lacking.reduce(|all, next| format!("{all}, {next}"))?;
+        Some(format!(
+            "the processor lacks features that the guest may use (CPUID {lacking}). Give the VM a CPU model that both \
+             hosts have, such as 'plasmavmc vm update {} --set cpu.model=Nehalem', and restart it once",
+            self.spec.name
+        ))
+    }
+}
+
+/// How to send the memory.
+#[derive(Debug)]
+pub struct Outgoing {
+    pub socket: OwnedFd,
+    pub bandwidth_mb: Option<NonZeroU64>,
+    pub progress: watch::Sender<Progress>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Progress {
+    pub sent_mb: u64,
+    pub left_mb: u64,
+    pub rate_mb: u64,
+    /// How often QEMU has looked for what the guest has changed.
+    pub passes: u64,
+    /// How long the guest would stand still if the rest were sent now.
+    pub expected_pause_ms: u64,
+}
+
+#[derive(Debug)]
+pub(super) enum Step {
+    Describe,
+    Receive(OwnedFd),
+    Send(Outgoing),
+    Arrive,
+    Stay,
+}
+
+impl Machine {
+    /// Waits for a short action first, such as a screenshot.
+    async fn migrate(&self, step: Step) -> Result<Done, MachineError> {
+        let mut state = self.state();
+        // If it stays busy, the order says with what.
+        let _ = timeout(patience::COMMAND, state.wait_for(|state| state.action.is_none())).await;
+        self.order(Work::Migrate(step)).await
+    }
+
+    pub async fn describe(&self) -> Result<Description, MachineError> {
+        let done = self.migrate(Step::Describe).await?;
+        done.description.map(|it| *it).ok_or(MachineError::Closed)
+    }
+
+    /// Lets a QEMU that was started with [`crate::argv::Placed::incoming`] read the memory. It does so only once, and
+    /// ends if that fails.
+    pub async fn receive(&self, socket: OwnedFd) -> Result<(), MachineError> {
+        self.migrate(Step::Receive(socket)).await.map(drop)
+    }
+
+    /// Returns when the other QEMU has all memory. The guest stands still then, and its disks are flushed and unlocked.
+    pub async fn send(&self, outgoing: Outgoing) -> Result<(), MachineError> {
+        self.migrate(Step::Send(outgoing)).await.map(drop)
+    }
+
+    /// Lets a guest go on whose memory was received.
+    pub async fn arrive(&self) -> Result<(), MachineError> {
+        self.migrate(Step::Arrive).await.map(drop)
+    }
+
+    /// Lets a guest go on whose memory was sent.
+    pub async fn stay(&self) -> Result<(), MachineError> {
+        self.migrate(Step::Stay).await.map(drop)
+    }
+}
+
+pub(super) async fn carry_out(hands: &Hands, record: &StartRecord, step: Step) -> Result<Done, MachineError> {
+    let qmp = hands.qmp(Action::Migrate)?;
+    let mut done = Done::default();
+    match step {
+        Step::Describe => done.description = Some(Box::new(describe(qmp, record).await?)),
+        Step::Receive(socket) => begin(qmp, "migrate-incoming", socket).await?,
+        Step::Send(outgoing) => send(qmp, outgoing).await?,
+        Step::Arrive => go_on(hands, QemuRunState::Paused).await?,
+        Step::Stay => go_on(hands, QemuRunState::PostMigrate).await?,
+    }
+    Ok(done)
+}
+
+async fn ask(qmp: &Qmp, command: &str, arguments: Value) -> Result<Value, MachineError> {
+    Ok(qmp.execute_raw(command, arguments, patience::DISK_COMMAND).await?)
+}
+
+async fn describe(qmp: &Qmp, record: &StartRecord) -> Result<Description, MachineError> {
+    let get =
+        async |path: &str, property: &str| ask(qmp, "qom-get", json!({ "path": path, "property": property })).await;
+    let unexpected = |what: &str| MachineError::Migration(format!("QEMU does not tell its {what}"));
+    let machine = get("/machine", "type").await?;
+    let machine = machine.as_str().and_then(|name| name.strip_suffix("-machine"));
+    let mut scsi_ids = BTreeMap::new();
+    for disk in record.spec.disks.iter().filter(|disk| disk.bus == DiskBus::VirtioScsi) {
+        let id = get(
+            &format!("/machine/peripheral/{}", disk_device_id(&disk.name)),
+            "scsi-id",
+        )
+        .await?;
+        let id = serde_json::from_value(id).map_err(|_| unexpected("SCSI ids"))?;
+        scsi_ids.insert(disk.name.clone(), id);
+    }
+    let processors = ask(qmp, "query-cpus-fast", json!({})).await?;
+    let first = processors[0]["qom-path"]
+        .as_str()
+        .ok_or_else(|| unexpected("processors"))?;
+    let words = get(first, "feature-words").await?;
+    let words = words.as_array().ok_or_else(|| unexpected("CPU features"))?;
+    let named = |word: &Value| {
+        let [leaf, subleaf, bits] = ["cpuid-input-eax", "cpuid-input-ecx", "features"].map(|key| word[key].as_u64());
+        let register = word["cpuid-register"].as_str()?;
+        Some((format!("{:#x}.{}.{register}", leaf?, subleaf.unwrap_or(0)), bits?))
+    };
+    Ok(Description {
+        spec: record.spec.clone(),
+        incoming: Incoming {
+            machine: machine.ok_or_else(|| unexpected("machine type"))?.to_owned(),
+            slots: record.slots.clone(),
+            scsi_ids,
+        },
+        accelerator: record.host.accelerator,
+        features: words.iter().filter_map(named).collect(),
+    })
+}
+
+async fn begin(qmp: &Qmp, command: &str, socket: OwnedFd) -> Result<(), MachineError> {
+    // Without the return path, the source reports success although the destination has loaded nothing. Without the late
+    // activation, the destination locks the disks before it owns them.
+    let wanted = ["events", "return-path", "late-block-activate", "auto-converge"];
+    let wanted = wanted.map(|capability| json!({ "capability": capability, "state": true }));
+    ask(qmp, "migrate-set-capabilities", json!({ "capabilities": wanted })).await?;
+    qmp.getfd(SOCKET, socket, patience::COMMAND).await?;
+    ask(qmp, command, json!({ "uri": format!("fd:{SOCKET}") })).await?;
+    Ok(())
+}
+
+async fn send(qmp: &Qmp, outgoing: Outgoing) -> Result<(), MachineError> {
+    let parameters = json!({
+        "max-bandwidth": outgoing.bandwidth_mb.map_or(UNLIMITED_MB, |limit| limit.get().min(UNLIMITED_MB)) * MIB,
+        "downtime-limit": PAUSE_MS[0],
+        "cpu-throttle-initial": 30,
+        "cpu-throttle-increment": 20,
+    });
+    ask(qmp, "migrate-set-parameters", parameters).await?;
+    let events = qmp.events();
+    begin(qmp, "migrate", outgoing.socket).await?;
+    follow(qmp, events, &outgoing.progress).await
+}
+
+async fn follow(qmp: &Qmp, mut events: Events, progress: &watch::Sender<Progress>) -> Result<(), MachineError> {
+    let failed = |why: String| Err(MachineError::Migration(why));
+    let (mut advanced, mut sent_bytes) = (Instant::now(), 0);
+    let mut limit = PauseLimit::default();
+    loop {
+        if timeout(LOOK_EVERY, end_of(&mut events)).await == Ok(true) {
+            return Ok(());
+        }
+        let answer = qmp.execute_raw("query-migrate", json!({}), patience::COMMAND).await?;
+        match answer["status"].as_str() {
+            Some("completed") => return Ok(()),
+            Some("failed" | "cancelled") => {
+                let said = answer["error-desc"]
+                    .as_str()
+                    .map(|said| format!(" (QEMU says: {said})"));
+                let said = said.unwrap_or_default();
+                return failed(format!(
+                    "the connection between the two hosts broke, or one of them gave up{said}"
+                ));
+            }
+            _ => {}
+        }
+        let (now, bytes) = (
+            Progress::read(&answer),
+            answer["ram"]["transferred"].as_u64().unwrap_or(0),
+        );
+        progress.send_replace(now);
+        if bytes != sent_bytes {
+            (advanced, sent_bytes) = (Instant::now(), bytes);
+        } else if advanced.elapsed() > STALLED {
+            return failed(format!("the destination has taken nothing for {} s", STALLED.as_secs()));
+        }
+        let Some(next) = limit.after(now.passes) else {
+            return failed(format!(
+                "the guest changes its memory faster than {} MiB/s can carry it. Allow more bandwidth, or try again \
+                 when the guest is less busy",
+                now.rate_mb
+            ));
+        };
+        if next != std::mem::replace(&mut limit, next) {
+            ask(qmp, "migrate-set-parameters", json!({ "downtime-limit": limit.ms })).await?;
+        }
+    }
+}
+
+/// Waits for the end of the migration, and returns whether it has succeeded.
+async fn end_of(events: &mut Events) -> bool {
+    while let Ok(event) = events.next().await {
+        let status = event.data.get("status").and_then(Value::as_str);
+        match status.filter(|_| event.name == "MIGRATION") {
+            Some("completed") => return true,
+            Some("failed" | "cancelled") => break,
+            _ => {}
+        }
+    }
+    false
+}
+
+impl Progress {
+    fn read(answer: &Value) -> Self {
+        let ram = |key: &str| answer["ram"][key].as_u64().unwrap_or_default();
+        let rate_mbit = answer["ram"]["mbps"].as_f64().unwrap_or_default();
+        Self {
+            sent_mb: ram("transferred") / MIB,
+            left_mb: ram("remaining") / MIB,
+            rate_mb: (rate_mbit * 1e6 / 8.0 / MIB as f64).round() as u64,
+            passes: ram("dirty-sync-count"),
+            expected_pause_ms: answer["expected-downtime"].as_u64().unwrap_or_default(),
+        }
+    }
+}
+
+/// How long the guest may stand still, and up to which pass.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct PauseLimit {
+    ms: u64,
+    until_pass: u64,
+}
+
+impl Default for PauseLimit {
+    fn default() -> Self {
+        Self {
+            ms: PAUSE_MS[0],
+            until_pass: 2 * PASSES_PER_LIMIT,
+        }
+    }
+}
+
+impl PauseLimit {
+    /// The limit after so many passes. `None`: the migration does not converge.
+    fn after(self, passes: u64) -> Option<Self> {
+        if passes <= self.until_pass {
+            return Some(self);
+        }
+        let ms = self.ms * 2;
+        let more = if ms == PAUSE_MS[1] {
+            LAST_PASSES
+        } else {
+            PASSES_PER_LIMIT
+        };
+        let until_pass = passes + more;
+        (ms <= PAUSE_MS[1]).then_some(Self { ms, until_pass })
+    }
+}
+
+/// Says `cont` to a QEMU that is in this state once its migration is over.
+async fn go_on(hands: &Hands, stands_in: QemuRunState) -> Result<(), MachineError> {
+    const SOON: Duration = Duration::from_millis(2);
+    let qmp = hands.qmp(Action::Migrate)?;
+    let deadline = Instant::now() + patience::COMMAND;
+    loop {
+        match query_status(qmp, patience::COMMAND).await? {
+            state if state == stands_in => return act::cont(hands, Action::Migrate).await,
+            // No event marks the end of these.
+            QemuRunState::FinishMigrate | QemuRunState::InMigrate if Instant::now() < deadline => sleep(SOON).await,
+            QemuRunState::FinishMigrate | QemuRunState::InMigrate => {
+                return Err(MachineError::Migration("QEMU does not finish it".to_owned()));
+            }
+            _ => return Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use plasmavmc_types::{VmName, VmSpecFields};
+
+    use super::*;
+
+    #[test]
+    fn the_pause_may_grow_until_the_migration_is_given_up() {
+        let limits = (1..).scan(PauseLimit::default(), |limit, passes| {
+            *limit = limit.after(passes)?;
+            Some(limit.ms)
+        });
+        let mut limits: Vec<u64> = limits.take(100).collect();
+        assert_eq!(limits.len(), 30);
+        limits.dedup();
+        assert_eq!(limits, [30, 60, 120, 240, 480, 960, 1920]);
+    }
+
+    #[test]
+    fn a_destination_may_have_more_features_but_not_fewer() {
+        let with = |accelerator, bits| Description {
+            spec: VmSpec::new(VmSpecFields::new(VmName::new("web").unwrap(), 1, 64)).unwrap(),
+            incoming: Incoming {
+                machine: "pc-q35-7.2".to_owned(),
+                slots: crate::argv::PciSlots::default(),
+                scsi_ids: BTreeMap::new(),
+            },
+            accelerator,
+            features: [("0x1.0.ECX".to_owned(), bits)].into(),
+        };
+        let source = with(Accelerator::Kvm, 0b011);
+        assert_eq!(source.obstacle_in(&with(Accelerator::Kvm, 0b111)), None);
+        let told = source.obstacle_in(&with(Accelerator::Kvm, 0b101)).unwrap();
+        assert!(told.contains("0x1.0.ECX 0x2") && told.contains("cpu.model"), "{told}");
+        assert!(source.obstacle_in(&with(Accelerator::Tcg, 0b011)).is_some());
+    }
+}

@@ -1,0 +1,195 @@
+//! Running VMs move between three hosts.
+
+use anyhow::{Result, ensure};
+use plasmavmc_proto::api::{CancelOperationRequest, Vm, operation, vm::State};
+use plasmavmc_tests::cluster::ha::migration::torture::{self, Options};
+use plasmavmc_tests::cluster::ha::migration::{Disks, Guest, HOSTS, SETTLES, begin, form, qemus_of};
+use plasmavmc_tests::cluster::{HostedCluster, until};
+use plasmavmc_types::Volume;
+
+fn on_three(test: impl AsyncFnOnce(&HostedCluster) -> Result<()> + Send) {
+    let cluster = HostedCluster::build_for_migrations(HOSTS).unwrap();
+    let outcome = cluster.run(async || {
+        form(&cluster).await?;
+        test(&cluster).await
+    });
+    if let Err(error) = outcome {
+        panic!("{error:?}");
+    }
+}
+
+/// Runs the CLI, and checks whether it succeeds and what it says.
+async fn typed(cluster: &HostedCluster, line: &str, succeeds: bool, says: &str) -> Result<String> {
+    let words: Vec<&str> = line.split_whitespace().collect();
+    let (is_done, said) = cluster.runs(0, &cluster.programs().cli, &words, SETTLES).await?;
+    ensure!(is_done == succeeds && said.contains(says), "{line}: {said}");
+    Ok(said)
+}
+
+/// A VM without a guest, which prefers the first host.
+async fn create(cluster: &HostedCluster, name: &str, more: &str) -> Result<Vm> {
+    let line = format!("vm create {name} --vcpus 1 --memory 128M --agent none --prefer-host h1 {more}");
+    typed(cluster, &line, true, "").await?;
+    cluster.client(0)?.until_state(name, State::Running, SETTLES).await
+}
+
+#[test]
+fn guests_keep_their_data_and_connections_also_if_a_server_dies_at_any_step() {
+    let report = torture::run(&Options {
+        migrations: 0,
+        faults: 0,
+        memory_mb: 256,
+        seed: 1,
+        quick: true,
+    });
+    let report = report.unwrap();
+    assert!(report.is_success() && report.crashes == 0, "{report:#?}");
+    assert_eq!((report.migrations, report.faults), (9, 11));
+}
+
+#[test]
+fn a_migration_can_be_followed_and_cancelled_and_gives_way_to_a_forced_stop() {
+    on_three(async |cluster| {
+        let client = cluster.client(0)?;
+        let mut guest = Guest::start(cluster, 0, Disks::Local, 256).await?;
+        let (vm, name) = (guest.vm.clone(), guest.vm.name.clone());
+        let to = (cluster.host_called(&vm.host)? + 1) % HOSTS;
+        let slowly = async || {
+            let operation = begin(&client, &vm.id, cluster.name(to), 1).await?;
+            until("progress", SETTLES, async || {
+                let seen = client.operation(&operation.id).await?;
+                ensure!(seen.step.contains("MiB sent"), "{seen:?}");
+                Ok(())
+            })
+            .await?;
+            anyhow::Ok(operation.id)
+        };
+        let id = slowly().await?;
+        for line in [format!("vm migrate {name}"), format!("vm pause {name}")] {
+            typed(cluster, &line, false, "under way").await?;
+        }
+        let cancelled = client
+            .operations()
+            .cancel_operation(CancelOperationRequest { id })
+            .await?;
+        ensure!(cancelled.get_ref().state() == operation::State::Cancelled);
+        guest.settle(cluster).await?;
+        guest.check().await?;
+        guest.until_nothing_is_left(cluster).await?;
+        ensure!(guest.vm.pid == vm.pid, "{:?}", guest.vm);
+
+        let id = slowly().await?;
+        client.stop(&vm.id, true).await?;
+        ensure!(client.until_ended(&id, SETTLES).await?.state() == operation::State::Failed);
+        until("both QEMUs to end", SETTLES, async || {
+            ensure!((0..HOSTS).all(|host| qemus_of(cluster, host, &vm.id).is_empty()));
+            Ok(())
+        })
+        .await?;
+        guest.until_nothing_is_left(cluster).await?;
+        typed(cluster, &format!("vm migrate {name}"), false, "start it first")
+            .await
+            .map(drop)
+    });
+}
+
+#[test]
+fn a_drain_moves_what_can_move_and_says_why_the_rest_stays() {
+    on_three(async |cluster| {
+        let shared = "--disk pool=shared,size=8M";
+        let local = "--disk pool=default,size=8M --copies 1";
+        let moving = [
+            ("diskless", String::new()),
+            ("uefi-shared", format!("{shared} --uefi")),
+            ("local", local.to_owned()),
+            (
+                "plugged",
+                format!("{shared} {shared},bus=virtio-scsi {shared},bus=virtio-scsi"),
+            ),
+        ];
+        for (name, more) in &moving {
+            create(cluster, name, more).await?;
+        }
+        // Its devices are no longer where a start would put them.
+        typed(cluster, &format!("vm update plugged {shared} --nic user"), true, "").await?;
+        create(cluster, "changed", local).await?;
+        typed(
+            cluster,
+            "vm update changed --set disks[disk0].cache=writethrough",
+            true,
+            "",
+        )
+        .await?;
+        create(cluster, "bound", "--host h1").await?;
+        create(cluster, "sata", "--disk pool=default,size=8M,bus=sata").await?;
+        create(cluster, "paused", "").await?;
+        typed(cluster, "vm pause paused", true, "").await?;
+
+        typed(cluster, "vm migrate diskless h1", false, "runs on h1 already").await?;
+        typed(cluster, "vm migrate diskless h9", false, "h9").await?;
+        typed(cluster, "host drain h3", true, "draining").await?;
+        typed(cluster, "vm migrate diskless h3", false, "h3: it is being drained").await?;
+
+        let said = typed(cluster, "host drain h1", false, "still has 4 VMs").await?;
+        for why in [
+            "the VM is bound to h1",
+            "on the bus virtio_blk",
+            "resume it first",
+            "restart it first",
+        ] {
+            ensure!(said.contains(why), "{said}");
+        }
+        typed(cluster, "host activate h3", true, "").await?;
+        for (name, _) in moving {
+            ensure!(said.contains(&format!("{name}: it runs on h2")), "{said}");
+            typed(cluster, &format!("vm migrate {name} h3"), true, "it runs on h3").await?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn uefi_variables_in_a_local_pool_move_with_their_vm() {
+    on_three(async |cluster| {
+        let vm = create(cluster, "win", "--disk pool=default,size=8M --uefi").await?;
+        let name = Volume::uefi_vars_file(vm.id.parse()?);
+        // The firmware writes its boot entries when it runs for the first time. Variables are named in UTF-16.
+        let entry: Vec<u8> = "BootOrder".bytes().flat_map(|letter| [letter, 0]).collect();
+        let has_entries = |host| {
+            let vars = std::fs::read(cluster.own_pool(host).join(&name));
+            vars.is_ok_and(|vars| vars.windows(entry.len()).any(|part| part == entry))
+        };
+        let from = cluster.host_called(&vm.host)?;
+        until("boot entries", SETTLES, async || {
+            has_entries(from).then_some(()).ok_or("none")
+        })
+        .await?;
+        let to = (from + 1) % HOSTS;
+        typed(
+            cluster,
+            &format!("vm migrate win {}", cluster.name(to)),
+            true,
+            "it runs on",
+        )
+        .await?;
+        ensure!(has_entries(to), "the boot entries are lost");
+        until("the old ones to be deleted", SETTLES, async || {
+            (!has_entries(from)).then_some(()).ok_or("there")
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_vm_stays_if_the_destination_cannot_take_its_disks() {
+    on_three(async |cluster| {
+        let vm = create(cluster, "db", "--disk pool=default,size=8M --copies 1").await?;
+        // A file where the copy needs a directory.
+        std::fs::write(cluster.own_pool(1).join(format!(".copy.{}", vm.id)), "")?;
+        typed(cluster, "vm migrate db h2", false, "the copies of its disks").await?;
+        ensure!(cluster.client(0)?.get("db").await?.pid == vm.pid);
+        typed(cluster, "vm migrate db h3", true, "it runs on h3")
+            .await
+            .map(drop)
+    });
+}
