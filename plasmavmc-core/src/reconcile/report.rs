@@ -1,10 +1,14 @@
 //! Writes the observed state of a VM to its status.
 
-use plasmavmc_types::{AgentHealth, Exit, ObservedState, Operation, OperationKind, OperationState, VmStatus};
+use plasmavmc_types::{
+    AgentHealth, Copy, CopyState, Exit, HaPolicy, ObservedState, Operation, OperationKind, OperationState, PauseCause,
+    VmStatus,
+};
 
 use super::case::{Placed, end_is_written};
 use super::here::{Doing, LaunchFailureKind, Machine, Observed};
 use super::orders::GOES_DOWN_MS;
+use super::start::look_again;
 use super::{HostAction, Why, devices, ends, migrate, room};
 use crate::conditions;
 use crate::transaction::{OPERATIONS_AT_ONCE, Transaction};
@@ -13,6 +17,8 @@ use crate::view::Stored;
 /// How long a guest without an answering agent may take to go down after the order was given up, such as one that
 /// installs updates.
 const HANGS_MS: u64 = 30 * 60_000;
+/// How soon a guest goes on after a replica has left the record, at the latest.
+const REPLICA_LEAVES_MS: u64 = 2000;
 
 /// What is to be written about the VM itself, if anything.
 pub(super) fn write(placed: &Placed<'_>) -> Option<HostAction> {
@@ -21,6 +27,7 @@ pub(super) fn write(placed: &Placed<'_>) -> Option<HostAction> {
         return match machine.observed {
             Observed::Gone(_) if end_is_written(status) => None,
             Observed::Gone(how) => ends::ended(placed, how, &machine.last_words),
+            _ if waits_for_replica(placed, machine) => Some(look_again(placed)),
             _ => living(placed, status, machine),
         };
     }
@@ -53,6 +60,25 @@ pub(super) fn write(placed: &Placed<'_>) -> Option<HostAction> {
         // The status names a process, and there is none.
         _ => ends::ended(placed, Exit::Unseen, ""),
     }
+}
+
+/// Whether a write has failed because a replica leaves. The guest goes on in a moment, and no disk needs a repair. If it
+/// is the own disk that has failed, the VM moves to the replica, unless its policy forbids that.
+fn waits_for_replica(placed: &Placed<'_>, machine: &Machine) -> bool {
+    let has_failed = machine.observed == Observed::Paused(PauseCause::IoError) || !machine.conditions.is_empty();
+    let may_move = placed.record.value.spec().ha != HaPolicy::Off;
+    let leaves = |copy: &Copy| match copy.state {
+        CopyState::In => may_move,
+        _ => placed.now_ms().abs_diff(copy.left_at_ms) < REPLICA_LEAVES_MS,
+    };
+    let mut copies = placed
+        .case
+        .vm
+        .stored
+        .copies
+        .iter()
+        .flat_map(|copies| &copies.value.copies);
+    has_failed && copies.any(|(host, copy)| *host != placed.case.here.host && leaves(copy))
 }
 
 /// Reports the state of a machine whose process exists, if it differs from the stored status.

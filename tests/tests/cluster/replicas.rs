@@ -120,7 +120,7 @@ fn a_pause_is_not_undone_by_a_replica_that_leaves_or_joins() {
             tokio::time::sleep(Duration::from_millis(after_ms)).await;
             let (id, wait, request_id) = (id.clone(), true, String::new());
             let pause = PauseVmRequest { id, wait, request_id };
-            // It is refused while the failed write has paused the guest.
+            // It fails if the failed write has just paused the guest.
             let paused = client.vms().pause_vm(pause.clone()).await;
             let vm = client.get(&pause.id).await?;
             if paused.is_ok_and(|it| it.get_ref().step == "done") {
