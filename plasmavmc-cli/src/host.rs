@@ -7,7 +7,7 @@ use futures::{StreamExt, stream};
 use plasmavmc_proto::api::prepare_host_shutdown_request::Vms;
 use plasmavmc_proto::api::{
     ActivateHostRequest, DrainHostRequest, GetHostRequest, Host, ListHostsRequest, ListVmsRequest, MigrateVmRequest,
-    Pool, PredictHostLossRequest, PrepareHostShutdownRequest, Vm, host, vm,
+    Pool, PredictHostLossRequest, PrepareHostShutdownRequest, Replication, Vm, host, vm,
 };
 use tokio::sync::Mutex;
 
@@ -46,7 +46,8 @@ pub async fn run(context: &Context, command: HostCommand) -> Result<(), Failure>
                 migrate_all(context, &host.name, parallel).await?;
                 host = wait_until_empty(context, host, Duration::ZERO).await?;
             }
-            show(context, &host)
+            show(context, &host)?;
+            note_replicas(context, &host.name).await
         }
         HostCommand::PrepareShutdown {
             host,
@@ -117,6 +118,24 @@ async fn prepare_shutdown(
         host = wait_until_empty(context, host, within).await?;
     }
     show(context, &host)
+}
+
+/// Names the VMs that would have no replica if this host were switched off now.
+async fn note_replicas(context: &Context, host: &str) -> Result<(), Failure> {
+    let needs_it = |vm: &Vm| {
+        let elsewhere = |it: &Replication| it.in_sync.iter().filter(|other| *other != host).count();
+        vm.replication.as_ref().is_some_and(|it| elsewhere(it) < 2) && vm.spec.as_ref().is_some_and(|it| it.copies > 1)
+    };
+    let all = vms_on(context, "").await?.into_iter();
+    let names: Vec<String> = all.filter(needs_it).map(|vm| vm.name).collect();
+    if !names.is_empty() {
+        context.screen.note(&format!(
+            "without {host}, these VMs have no replica yet: {}. If another host can take it, they get one by themselves: \
+             'plasmavmc vm get VM' shows how far that is",
+            names.join(", ")
+        ));
+    }
+    Ok(())
 }
 
 /// Migrates the VMs of a host, and says what has become of each. Fails if one stays.
@@ -198,7 +217,7 @@ async fn wait_until_empty(context: &Context, mut host: Host, within: Duration) -
     }
 }
 
-/// The VMs that may still run on a host.
+/// The VMs that may still run on a host; on any host, if its name is empty.
 async fn vms_on(context: &Context, host: &str) -> Result<Vec<Vm>, Failure> {
     use vm::State;
     let live = [

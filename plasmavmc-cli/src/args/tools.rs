@@ -20,7 +20,7 @@ pub enum OpCommand {
         #[arg(value_parser = parse_op)]
         id: String,
     },
-    /// Cancel the pull of an image, or an operation that has not started; if it was to start a VM, the VM stays off
+    /// Cancel a migration, the pull of an image, or an operation that has not started; if it was to start a VM, the VM stays off
     #[command(after_help = "Example:\n  plasmavmc op cancel 6f1c1c5e-7a52-4a55-9d8b-0e6f5a3c2b11")]
     Cancel {
         #[arg(value_parser = parse_op)]

@@ -19,11 +19,12 @@ use plasmavmc_types::{
 
 use crate::code::Code;
 use crate::copies::{Known, record};
+use crate::devices::Difference;
 use crate::lifecycle::{Rejection, refusal};
 use crate::placement::{Asked, Loads, Roll};
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
-use crate::view::{ClusterView, Heard, Stored};
+use crate::view::{ClusterView, Heard, Stored, VmView};
 
 /// What a client asks for.
 #[derive(Debug, Clone, Copy)]
@@ -98,6 +99,25 @@ fn remedy(spec: &VmSpec, copies_disks: bool) -> &'static str {
     }
 }
 
+/// Refuses to change the machine of a VM while it migrates. Its labels, policies and rules may change.
+pub fn refuse_change(vm: &VmView, wanted: &VmSpec) -> Result<(), Rejection> {
+    let (Some(migration), Some(record)) = (&vm.migration, &vm.record) else {
+        return Ok(());
+    };
+    let (has, id) = (record.value.spec(), migration.value.operation);
+    if Difference::between(has, wanted) == Difference::default() && has.copies == wanted.copies {
+        return Ok(());
+    }
+    let message = format!(
+        "VM {} is being migrated (operation {id}): wait for its end, or cancel it",
+        has.name
+    );
+    Err(Rejection {
+        operation: Some(id),
+        ..refusal(Code::FailedPrecondition, "VM_MIGRATING", message)
+    })
+}
+
 /// Adds the record to the transaction that creates its operation.
 pub fn begin(write: Transaction, vm: VmId, migration: Migration) -> Transaction {
     expect_sessions(write, &migration).create(Entry::Migration(vm, migration))
@@ -131,7 +151,7 @@ pub fn give_up(
     let write = delete(vm, migration);
     let Some(operation) = operation else { return write };
     let message = format!("VM {} was not migrated: {why}", operation.value.vm_name);
-    let failed = OperationState::Failed(Code::Aborted.error("MIGRATION_FAILED", message));
+    let failed = OperationState::Failed(Code::FailedPrecondition.error("MIGRATION_FAILED", message));
     write.replace_operation(operation, operation.value.moved(failed, "given up", now_ms))
 }
 

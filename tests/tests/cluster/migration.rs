@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use plasmavmc_proto::api::{CancelOperationRequest, Vm, operation, vm::State};
 use plasmavmc_tests::cluster::ha::migration::torture::{self, Options};
 use plasmavmc_tests::cluster::ha::migration::{Disks, Guest, HOSTS, SETTLES, begin, form, qemus_of};
-use plasmavmc_tests::cluster::{HostedCluster, until};
+use plasmavmc_tests::cluster::{HostedCluster, in_network, until};
 use plasmavmc_types::Volume;
 
 fn on_three(test: impl AsyncFnOnce(&HostedCluster) -> Result<()> + Send) {
@@ -68,6 +68,13 @@ fn a_migration_can_be_followed_and_cancelled_and_gives_way_to_a_forced_stop() {
         for line in [format!("vm migrate {name}"), format!("vm pause {name}")] {
             typed(cluster, &line, false, "under way").await?;
         }
+        typed(
+            cluster,
+            &format!("vm update {name} --size 32M"),
+            false,
+            "is being migrated",
+        )
+        .await?;
         let cancelled = client
             .operations()
             .cancel_operation(CancelOperationRequest { id })
@@ -143,6 +150,46 @@ fn a_drain_moves_what_can_move_and_says_why_the_rest_stays() {
         for (name, _) in moving {
             ensure!(said.contains(&format!("{name}: it runs on h2")), "{said}");
             typed(cluster, &format!("vm migrate {name} h3"), true, "it runs on h3").await?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_connection_between_guests_of_a_private_network_follows_the_one_that_moves() {
+    on_three(async |cluster| {
+        let client = cluster.client(0)?;
+        // It accepts one connection, and no other one after that.
+        let listens = in_network(
+            "one",
+            cluster.name(0),
+            ("private", "10.90.1.20"),
+            "nc -l -p 7 -e /bin/sh",
+        )?;
+        let talks = "while :; do while echo touch /heard; do usleep 100000; done | nc 10.90.1.20 7; sleep 1; done";
+        let mut moves = in_network("two", cluster.name(0), ("private", "10.90.1.21"), talks)?;
+        moves.affinity = None;
+        client.running(listens).await?;
+        let from = cluster.host_called(&client.running(moves).await?.host)?;
+        let hears = async || {
+            let words = [
+                "guest",
+                "exec",
+                "one",
+                "--",
+                "sh",
+                "-c",
+                "rm -f /heard; sleep 1; test -e /heard",
+            ];
+            let (has_heard, said) = cluster.runs(0, &cluster.programs().cli, &words, SETTLES).await?;
+            ensure!(has_heard, "{said}");
+            Ok(())
+        };
+        until("the connection", SETTLES, hears).await?;
+        for step in 1..=HOSTS {
+            let to = cluster.name((from + step) % HOSTS);
+            typed(cluster, &format!("vm migrate two {to}"), true, "it runs on").await?;
+            until("the same connection", SETTLES, hears).await?;
         }
         Ok(())
     });

@@ -6,6 +6,7 @@ use plasmavmc_core::addresses::{refuse_change, with_addresses};
 use plasmavmc_core::code::Code;
 use plasmavmc_core::copies::record;
 use plasmavmc_core::lifecycle::Rejection;
+use plasmavmc_core::migration;
 use plasmavmc_core::view::{ClusterView, Stored};
 use plasmavmc_proto::api;
 use plasmavmc_proto::convert::spec::spec_from_api;
@@ -170,6 +171,9 @@ fn next_spec(backend: &Backend, request: &api::UpdateVmRequest) -> Result<(Store
         let id = backend.find_vm(view, &request.id)?;
         let (record, spec) = merged(view, voters, id, request)?;
         view.vms.get(&id).map_or(Ok(()), |vm| refuse_change(vm, &spec))?;
+        view.vms
+            .get(&id)
+            .map_or(Ok(()), |vm| migration::refuse_change(vm, &spec))?;
         refuse_other_content(view, id, &spec)?;
         Ok((record, spec))
     })

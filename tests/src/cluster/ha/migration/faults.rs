@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use futures::future::try_join_all;
 use plasmavmc_proto::api::{CancelOperationRequest, Operation};
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -176,6 +177,8 @@ impl Case {
         for host in 0..HOSTS {
             cluster.until_whole(host, HOSTS).await?;
         }
+        // A host that has rebooted counts as alive for some seconds before it has a session again.
+        try_join_all((0..HOSTS).map(|host| cluster.until_heartbeats(host, host))).await?;
         Ok(())
     }
 }
