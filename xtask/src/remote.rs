@@ -29,8 +29,12 @@ pub fn bench(checkout: &Checkout, kind: &str, options: &[OsString]) -> Result<Ex
             guest::ensure_debian(checkout)?;
             become_binary(checkout, Purpose::Test, "plasmavmc-bench", kind, options)
         }
-        "guest" | "apply" => become_binary(checkout, Purpose::Test, "plasmavmc-bench", kind, options),
-        _ => Ok(unknown("bench", kind, "kv, vm, cluster, failover, image, guest, apply")),
+        "guest" | "apply" | "disk" => become_binary(checkout, Purpose::Test, "plasmavmc-bench", kind, options),
+        _ => Ok(unknown(
+            "bench",
+            kind,
+            "kv, vm, cluster, failover, disk, image, guest, apply",
+        )),
     }
 }
 
@@ -44,7 +48,7 @@ pub fn torture(checkout: &Checkout, kind: &str, options: &[OsString]) -> Result<
             guest::ensure_mirror(checkout)?;
             become_binary(checkout, Purpose::Test, "plasmavmc-torture", kind, options)
         }
-        "adopt" | "channel" | "failpoints" | "crowd" | "ha" => {
+        "adopt" | "channel" | "failpoints" | "crowd" | "ha" | "disks" | "migrate" | "drain" => {
             guest::ensure_micro(checkout)?;
             become_binary(checkout, Purpose::Test, "plasmavmc-torture", kind, options)
         }
@@ -59,7 +63,7 @@ pub fn torture(checkout: &Checkout, kind: &str, options: &[OsString]) -> Result<
             "torture",
             kind,
             "kv, corrupt, follower, adopt, channel, api, failpoints, comeback, ha, crowd, life, debian, patch, tls, \
-             apply, examples",
+             apply, examples, disks, migrate, drain",
         )),
     }
 }
