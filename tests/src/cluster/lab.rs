@@ -205,7 +205,11 @@ impl HostedCluster {
 
     /// The directory of a host's own pool, as the test sees it.
     pub fn own_pool(&self, host: usize) -> PathBuf {
-        self.lab[host].disk_from_outside().join(DIRECTORY).join("pools/default")
+        self.dir_from_outside(host).join("pools/default")
+    }
+
+    pub fn dir_from_outside(&self, host: usize) -> PathBuf {
+        self.lab[host].disk_from_outside().join(DIRECTORY)
     }
 
     /// Starts the server of a host. `how` contains the arguments of the first start.
@@ -288,10 +292,7 @@ impl HostedCluster {
             return Ok(String::new());
         };
         let below = "pools/default";
-        let (own, from_outside) = (
-            self.dir(host).join(below),
-            self.lab[host].disk_from_outside().join(DIRECTORY),
-        );
+        let (own, from_outside) = (self.dir(host).join(below), self.dir_from_outside(host));
         std::fs::create_dir_all(from_outside.join(below)).context("making the host's own pool")?;
         let pool = |name: &str, kind: &str, path: &Path| {
             format!("[[pool]]\nname = \"{name}\"\nkind = \"{kind}\"\npath = {path:?}\n")

@@ -14,6 +14,7 @@ use plasmavmc_tests::cluster::ha::replicas::{
 };
 use plasmavmc_tests::cluster::ha::{Sampler, signal, until_elsewhere};
 use plasmavmc_tests::cluster::{Client, HostedCluster, bare, measured, pool_disk, until};
+use plasmavmc_tests::hosts::DiskPlan;
 use rustix::process::Signal;
 
 const WITNESS: usize = 2;
@@ -363,4 +364,29 @@ fn a_replica_is_replaced_after_a_restore_and_follows_changes_of_the_disks() {
         ensure!(disks.count() == 2, "{files:?}");
         Ok(())
     });
+}
+
+#[test]
+fn a_guest_goes_on_while_the_disk_of_its_replica_is_full() {
+    let cluster = HostedCluster::build_with(3, DiskPlan::Limited { mib: 1024 }).unwrap();
+    let outcome = cluster.run(async || {
+        cluster.form_with(&["--witness"]).await?;
+        let client = cluster.client(WITNESS)?;
+        let id = client.running(journaling("db", DiskFormat::Qcow2)?).await?.id;
+        let journal = Journal::of(&cluster, &id);
+        let before = nothing_is_lost(&cluster, &client, &id, &journal).await?;
+        let replica = &cluster.lab()[hosts_of(&cluster, &before)?.1];
+        replica.fill_disk()?;
+        // Its journal grows, and so needs more of the thin disk.
+        let is_alone = |vm: &Vm| in_sync(vm).len() == 1;
+        client
+            .until_vm(&id, "the replica to leave", PROTECTED_WITHIN, is_alone)
+            .await?;
+        journal.writes().await?;
+        replica.free_disk()?;
+        let after = nothing_is_lost(&cluster, &client, &id, &journal).await?;
+        ensure!(after.pid == before.pid, "{after:?}");
+        Ok(())
+    });
+    outcome.unwrap();
 }

@@ -67,7 +67,13 @@ pub struct Journal {
 impl Journal {
     pub fn of(cluster: &HostedCluster, vm: &str) -> Self {
         let hosts = 0..cluster.lab().hosts().len();
-        let logs = hosts.map(|host| cluster.dir(host).join("run/vms").join(vm).join("console.log"));
+        let logs = hosts.map(|host| {
+            cluster
+                .dir_from_outside(host)
+                .join("run/vms")
+                .join(vm)
+                .join("console.log")
+        });
         let said = Arc::<Mutex<Said>>::default();
         let task = tokio::spawn(follow(logs.collect(), Arc::clone(&said)));
         Self { said, task }
