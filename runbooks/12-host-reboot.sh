@@ -19,7 +19,7 @@ MADE+=("$bound")
 [[ $(host_of "$node") == $(vm_field "$leader" "$bound" host) ]] || fail "the bound VM is elsewhere"
 mapfile -t qemus < <(qemu_of "$leased"; qemu_of "$bound")
 
-# They have no guests, so that nothing answers: a second, and their plugs are pulled.
+# One migrates. The other has no guest that could answer, and is killed after a second.
 begun=$(now)
 call "$leader" HostService/PrepareHostShutdown "{\"id\":\"$host\",\"timeout_ms\":1000}" >/dev/null
 for qemu in "${qemus[@]}"; do until_true "nothing of it runs there" 30 has_ended "$qemu"; done

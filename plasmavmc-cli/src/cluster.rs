@@ -17,6 +17,7 @@ use crate::client::may_go_on;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::login::invitation_of;
+use crate::migrations;
 use crate::private_file::PrivateFile;
 use crate::show::{self, clock_time, members_table, status_text, timings_table};
 use crate::vm::{comment_of, confirm, keys_of};
@@ -44,6 +45,7 @@ pub async fn run(context: &Context, command: ClusterCommand) -> Result<(), Failu
                 .screen
                 .list(&members, || members_table(&members, context.screen.colours))
         }
+        ClusterCommand::Balance { apply, per_hour } => migrations::balance(context, apply, per_hour).await,
         ClusterCommand::Remove(args) => remove(context, args).await,
         ClusterCommand::RotateCa { yes } => {
             if !yes {

@@ -1,25 +1,23 @@
 //! `plasmavmc host` and `plasmavmc pool`.
 
-use std::cmp::Reverse;
 use std::time::{Duration, Instant};
 
-use futures::{StreamExt, stream};
 use plasmavmc_proto::api::prepare_host_shutdown_request::Vms;
 use plasmavmc_proto::api::{
-    ActivateHostRequest, DrainHostRequest, GetHostRequest, Host, ListHostsRequest, ListVmsRequest, MigrateVmRequest,
-    Pool, PredictHostLossRequest, PrepareHostShutdownRequest, Replication, Vm, host, vm,
+    ActivateHostRequest, DrainHostRequest, GetHostRequest, Host, ListHostsRequest, ListVmsRequest, Pool,
+    PredictHostLossRequest, PrepareHostShutdownRequest, Replication, Vm, host, vm,
 };
-use tokio::sync::Mutex;
+use tokio::time::{sleep, timeout};
 
 use crate::args::{HostCommand, LeavingVms, PoolCommand};
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::progress::{self, StepLine};
+use crate::migrations::{self, LOOK_EVERY};
+use crate::progress::{StepLine, interruptible};
 use crate::show::{fates_table, host_text, hosts_table, pools_table};
 
 /// Extra time until killed VMs are gone and the cluster knows it.
 const GRACE: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 pub async fn run(context: &Context, command: HostCommand) -> Result<(), Failure> {
     let client = &context.client;
@@ -40,22 +38,30 @@ pub async fn run(context: &Context, command: HostCommand) -> Result<(), Failure>
             parallel,
             no_migrate,
         } => {
-            let doing = format!("drain host {host}");
-            let mut host = client.ask(&doing, DrainHostRequest { id: host, maintenance }).await?;
-            if !no_migrate {
-                migrate_all(context, &host.name, parallel).await?;
-                host = wait_until_empty(context, host, Duration::ZERO).await?;
-            }
+            let request = DrainHostRequest {
+                id: host,
+                maintenance,
+                migrations: Some(if no_migrate { 0 } else { parallel.into() }),
+            };
+            let remains = format!("the drain goes on. To end it: plasmavmc host activate {}", request.id);
+            let host = interruptible(context, &remains, drain(context, request)).await?;
             show(context, &host)?;
+            if !no_migrate {
+                let name = &host.name;
+                context.screen.note(&format!(
+                    "\n{name} is empty. To fill it again: plasmavmc host activate {name}, then plasmavmc cluster balance"
+                ));
+            }
             note_replicas(context, &host.name).await
         }
         HostCommand::PrepareShutdown {
             host,
             this_host: _,
             vms,
+            migrate_for,
             within,
             no_wait,
-        } => prepare_shutdown(context, host, vms, within, no_wait).await,
+        } => prepare_shutdown(context, host, vms, [migrate_for, within], no_wait).await,
         HostCommand::Activate { host } => {
             let doing = format!("activate host {host}");
             show(context, &client.ask(&doing, ActivateHostRequest { id: host }).await?)
@@ -89,12 +95,50 @@ pub async fn run_pools(context: &Context, command: PoolCommand) -> Result<(), Fa
         .list(&pools, || pools_table(&pools, context.screen.colours))
 }
 
+/// Waits until the host is empty, if its VMs migrate. Fails if one stays.
+pub async fn drain(context: &Context, request: DrainHostRequest) -> Result<Host, Failure> {
+    let (begun, migrates) = (Instant::now(), request.migrations != Some(0));
+    let host = context
+        .client
+        .ask(&format!("drain host {}", request.id), request)
+        .await?;
+    if !migrates {
+        return Ok(host);
+    }
+    let name = host.name.clone();
+    let follows = timeout(
+        context.timeout.unwrap_or(Duration::MAX),
+        migrations::follow(context, host),
+    );
+    let Ok(host) = follows.await else {
+        let vms = vms_on(context, &name).await?.into_iter().map(|vm| vm.name).collect();
+        let waited = Some(begun.elapsed());
+        return Err(Failure::StillThere {
+            host: name,
+            vms,
+            waited,
+        });
+    };
+    let host = host?;
+    if host.leaving.is_empty() {
+        return wait_until_empty(context, host, Duration::ZERO).await;
+    }
+    for vm in &host.leaving {
+        context.screen.note(&vm.text);
+    }
+    Err(Failure::StillThere {
+        host: host.name,
+        vms: host.leaving.into_iter().map(|vm| vm.vm).collect(),
+        waited: None,
+    })
+}
+
 /// Without a host, it is the host of the contacted server.
 async fn prepare_shutdown(
     context: &Context,
     host: Option<String>,
     vms: LeavingVms,
-    within: Duration,
+    [migrate_for, within]: [Duration; 2],
     no_wait: bool,
 ) -> Result<(), Failure> {
     if host.is_none() {
@@ -112,12 +156,40 @@ async fn prepare_shutdown(
         }
         .into(),
         timeout_ms: u64::try_from(within.as_millis()).unwrap_or(u64::MAX),
+        migrate_ms: Some(u64::try_from(migrate_for.as_millis()).unwrap_or(u64::MAX)),
     };
     let mut host = context.client.ask(&doing, request).await?;
     if !no_wait && host.mode() == host::Mode::ShuttingDown {
-        host = wait_until_empty(context, host, within).await?;
+        let remains = format!(
+            "its VMs go on leaving. To end that: plasmavmc host activate {}",
+            host.name
+        );
+        host = interruptible(
+            context,
+            &remains,
+            until_all_have_left(context, host, migrate_for + within),
+        )
+        .await?;
     }
     show(context, &host)
+}
+
+/// The host acts by itself, also without a quorum. So this goes on waiting while no server answers: what still runs at the
+/// end of this command is killed by the shutdown.
+async fn until_all_have_left(context: &Context, host: Host, within: Duration) -> Result<Host, Failure> {
+    let begun = Instant::now();
+    loop {
+        let follows = timeout(
+            within.saturating_sub(begun.elapsed()),
+            migrations::follow(context, host.clone()),
+        );
+        // What follows says how it ends.
+        let _ = follows.await;
+        match wait_until_empty(context, host.clone(), within.saturating_sub(begun.elapsed())).await {
+            Err(Failure::Nobody { .. }) if begun.elapsed() < within => sleep(LOOK_EVERY).await,
+            ended => return ended,
+        }
+    }
 }
 
 /// Names the VMs that would have no replica if this host were switched off now.
@@ -138,57 +210,8 @@ async fn note_replicas(context: &Context, host: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Migrates the VMs of a host, and says what has become of each. Fails if one stays.
-async fn migrate_all(context: &Context, host: &str, parallel: u8) -> Result<(), Failure> {
-    let begun = Instant::now();
-    let mut vms = vms_on(context, host).await?;
-    vms.sort_by_key(|vm| Reverse(vm.spec.as_ref().map(|spec| spec.priority)));
-    let (all, mut line) = (vms.len(), StepLine::new(&context.screen));
-    let turn = Mutex::new(());
-    let migrations = stream::iter(vms).map(async |vm| (migrate(context, &vm, &turn).await, vm.name));
-    let mut migrations = migrations.buffer_unordered(parallel.into());
-    let mut staying = Vec::new();
-    for left in (1..=all).rev() {
-        line.say(format!("migrating the VMs of {host}: {left} of {all} left"));
-        let Some((outcome, name)) = migrations.next().await else {
-            break;
-        };
-        let text = match outcome {
-            Ok(step) => format!("{name}: {step}"),
-            Err(failure @ Failure::Interrupted { .. }) => return Err(failure),
-            Err(failure) => {
-                staying.push(name);
-                failure.to_string()
-            }
-        };
-        line.above(|| context.screen.note(&text));
-    }
-    if staying.is_empty() {
-        return Ok(());
-    }
-    Err(Failure::StillThere {
-        host: host.to_owned(),
-        vms: staying,
-        waited: begun.elapsed(),
-    })
-}
-
-/// Returns the last step of the migration.
-async fn migrate(context: &Context, vm: &Vm, turn: &Mutex<()>) -> Result<String, Failure> {
-    let request = MigrateVmRequest {
-        id: vm.id.clone(),
-        request_id: context.request_id_for(&vm.name),
-        ..MigrateVmRequest::default()
-    };
-    // One begins after the other, so that the choice of its host knows where the others go.
-    let turn = turn.lock().await;
-    let operation = context.client.ask(&format!("migrate {}", vm.name), request).await?;
-    drop(turn);
-    Ok(progress::to_end_silently(context, operation).await?.step)
-}
-
 /// Waits until no VM is left on a host: the VM list shows none there that may run, and the host's own heartbeat
-/// confirms it.
+/// confirms it, if it still sends any.
 async fn wait_until_empty(context: &Context, mut host: Host, within: Duration) -> Result<Host, Failure> {
     let begun = Instant::now();
     let mut line = StepLine::new(&context.screen);
@@ -200,25 +223,25 @@ async fn wait_until_empty(context: &Context, mut host: Host, within: Duration) -
             .client
             .ask(&doing, GetHostRequest { id: host.id.clone() })
             .await?;
-        if left.is_empty() && host.vms == 0 {
+        if left.is_empty() && (host.vms == 0 || host.state() == host::State::Fenced) {
             return Ok(host);
         }
         if begun.elapsed() > within + GRACE {
             return Err(Failure::StillThere {
                 host: host.name,
                 vms: left,
-                waited: begun.elapsed(),
+                waited: Some(begun.elapsed()),
             });
         }
         if !left.is_empty() {
             line.say(format!("{} has yet to be rid of {}", host.name, left.join(", ")));
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        sleep(LOOK_EVERY).await;
     }
 }
 
 /// The VMs that may still run on a host; on any host, if its name is empty.
-async fn vms_on(context: &Context, host: &str) -> Result<Vec<Vm>, Failure> {
+pub async fn vms_on(context: &Context, host: &str) -> Result<Vec<Vm>, Failure> {
     use vm::State;
     let live = [
         State::Starting,

@@ -36,6 +36,7 @@ mod login;
 mod logins;
 mod loopback;
 mod manual;
+mod migrations;
 mod network;
 mod ops;
 mod order;

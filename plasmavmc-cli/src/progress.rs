@@ -85,6 +85,23 @@ async fn to_end_with(context: &Context, operation: Operation, mut line: StepLine
     }
 }
 
+/// Ends a command of many steps at Ctrl-C, and says what `remains` of it.
+pub async fn interruptible<T>(
+    context: &Context,
+    remains: &str,
+    steps: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    let outcome = tokio::select! {
+        biased;
+        _ = tokio::signal::ctrl_c() => Err(Failure::Interrupted { operation: None }),
+        outcome = steps => outcome,
+    };
+    if matches!(outcome, Err(Failure::Interrupted { .. })) {
+        context.screen.note(remains);
+    }
+    outcome
+}
+
 /// Both times come from the clock of another machine, so only their difference is used.
 fn limit_of(operation: &Operation) -> Duration {
     match operation.deadline_ms.checked_sub(operation.created_at_ms) {

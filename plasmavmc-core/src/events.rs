@@ -1,8 +1,9 @@
 //! Turns changes in the store into events that people and programs want to see.
 
 use plasmavmc_types::{
-    Copies, CopyState, Decision, HostId, HostRecord, Image, ImageName, Job, Leaving, Network, ObservedState, Operation,
-    OperationId, OperationState, Placement, PowerWanted, Session, ShortName, VmId, VmRecord, VmRef, VmStatus,
+    Copies, CopyState, Decision, HostId, HostRecord, Image, ImageName, InstanceNonce, Job, Leaving, Network,
+    ObservedState, Operation, OperationId, OperationState, Placement, PowerWanted, Session, ShortName, VmId, VmRecord,
+    VmRef, VmStatus,
 };
 
 use crate::audit::{AuditRecord, CallOutcome};
@@ -204,7 +205,7 @@ fn of_host(host: HostId, before: Option<&HostRecord>, after: Option<&HostRecord>
             let mode = format!("{:?}", after.mode()).to_lowercase();
             Event::new("host.mode", format!("host {name} is {mode} from now on"))
         }
-        (Some(before), Some(after)) if before.departure() != after.departure() => {
+        (Some(before), Some(after)) if departure_of(before) != departure_of(after) => {
             let text = match after.departure().map(|departure| departure.leaving) {
                 Some(Leaving::Move) => format!("host {name} is being shut down; its VMs go elsewhere where they can"),
                 Some(Leaving::Stay) => format!("host {name} is being shut down; its VMs wait for it"),
@@ -215,6 +216,11 @@ fn of_host(host: HostId, before: Option<&HostRecord>, after: Option<&HostRecord>
         _ => return None,
     };
     Some(event.at(host))
+}
+
+/// Without its times, which change when the migrations are over.
+fn departure_of(host: &HostRecord) -> Option<(InstanceNonce, Leaving)> {
+    host.departure().map(|it| (it.instance, it.leaving))
 }
 
 fn of_network(name: &ShortName, before: Option<&Network>, after: Option<&Network>) -> Option<Event> {

@@ -110,10 +110,14 @@ impl Cluster {
         self
     }
 
-    pub fn mode(mut self, host: u32, mode: HostMode) -> Self {
+    pub fn mode(self, host: u32, mode: HostMode) -> Self {
+        self.change_host(host, |record| record.with_mode(mode))
+    }
+
+    pub fn change_host(mut self, host: u32, change: impl FnOnce(HostRecord) -> HostRecord) -> Self {
         let revision = self.revision();
         let record = &mut self.view.hosts.get_mut(&host_id(host)).unwrap().record;
-        let changed = record.as_ref().unwrap().value.with_mode(mode);
+        let changed = change(record.take().unwrap().value);
         *record = Some(Stored::new(changed, revision));
         self
     }
@@ -126,6 +130,7 @@ impl Cluster {
             instance: known.session.as_ref().unwrap().value.instance,
             leaving,
             until_ms,
+            migrate_until_ms: 0,
         };
         let changed = known.record.take().unwrap().value.with_departure(Some(departure));
         known.record = Some(Stored::new(changed, revision));

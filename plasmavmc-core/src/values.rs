@@ -1,6 +1,7 @@
 //! What is stored besides the data of plasmavmc-types.
 
 use std::fmt;
+use std::num::NonZeroU32;
 use std::str::FromStr;
 
 use plasmavmc_types::{HostId, Incarnation, LabelKey, LabelValue, OperationId, Role, SshKey, Timings, VmId, VmName};
@@ -69,6 +70,9 @@ pub struct ClusterConfig {
     /// The last replacement of the cluster's key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_change: Option<KeyChange>,
+    /// How many VMs the controller migrates in an hour at most, to balance the hosts. `None`: it does not balance.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub balance_per_hour: Option<NonZeroU32>,
 }
 
 /// How far a replacement of the cluster's key is: see [`crate::rekey`].

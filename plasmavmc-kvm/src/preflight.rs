@@ -183,6 +183,7 @@ mod tests {
         let host = HostFacts {
             qemu: qemu.version(),
             accelerator: Accelerator::Tcg,
+            cpu_model: None,
             uefi: UefiFirmwares::default(),
         };
         let files = HostFiles {
@@ -221,6 +222,7 @@ mod tests {
         let host = HostFacts {
             qemu: qemu.version(),
             accelerator: Accelerator::Tcg,
+            cpu_model: None,
             uefi: UefiFirmwares::installed(),
         };
         let programs = Programs {

@@ -89,6 +89,7 @@ fn plan(host: &Host) -> StartPlan {
         facts: HostFacts {
             qemu: host.qemu.version(),
             accelerator: Accelerator::Tcg,
+            cpu_model: None,
             uefi: UefiFirmwares::default(),
         },
         placed: Placed::default(),

@@ -101,7 +101,7 @@ pub fn of_control(kind: ControlKind) -> Option<Step> {
         ControlKind::Forget => Some(FORGET),
         ControlKind::FinishOperation => Some(FINISH),
         ControlKind::NoteWaiting => Some(WAIT),
-        ControlKind::CollectGarbage => None,
+        ControlKind::Drain | ControlKind::Balance | ControlKind::CollectGarbage => None,
     }
 }
 

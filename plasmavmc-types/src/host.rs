@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::address::Address;
 use crate::invalid::Checks;
-use crate::{BootId, BridgeName, CardName, Epoch, HostId, HostName, InstanceNonce, Invalid, PoolId, PoolName, Timings};
+use crate::{
+    BootId, BridgeName, CardName, CpuModel, Epoch, HostId, HostName, InstanceNonce, Invalid, PoolId, PoolName, Timings,
+};
 
 const MAX_ADDRESSES: usize = 8;
 const MIN_LEASE_MS: u64 = 100;
@@ -44,6 +46,13 @@ pub struct Departure {
     pub leaving: Leaving,
     /// Deadline by the wall clock. VMs that still run then are killed.
     pub until_ms: u64,
+    /// Until this time, guests go on, and the controller migrates them. It writes 0 once none is left that can move.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub migrate_until_ms: u64,
+}
+
+fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
+    *number == T::default()
 }
 
 /// A host of the cluster. Written by operators and by the controller.
@@ -63,6 +72,8 @@ struct StoredHost {
     witness: bool,
     #[serde(default)]
     departure: Option<Departure>,
+    #[serde(default, skip_serializing_if = "is_zero")]
+    migrations: u8,
 }
 
 impl HostRecord {
@@ -75,6 +86,7 @@ impl HostRecord {
             cluster_address: None,
             witness: false,
             departure: None,
+            migrations: 0,
         }
         .try_into()
     }
@@ -109,6 +121,17 @@ impl HostRecord {
     #[must_use]
     pub fn with_departure(mut self, departure: Option<Departure>) -> Self {
         self.0.departure = departure;
+        self
+    }
+
+    /// How many running VMs the controller migrates away at a time while the host is drained. 0: they stay.
+    pub fn migrations(&self) -> u8 {
+        self.0.migrations
+    }
+
+    #[must_use]
+    pub fn with_migrations(mut self, migrations: u8) -> Self {
+        self.0.migrations = migrations;
         self
     }
 
@@ -233,6 +256,17 @@ pub struct PoolPlace {
     pub is_declared_shared: bool,
 }
 
+/// What guests can get of a host's processor.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Processor {
+    /// The accelerator and the vendor, such as `kvm GenuineIntel`. Guests migrate only between hosts of one kind.
+    pub kind: String,
+    /// A digest of all features. Hosts with the same one need no CPU model to exchange guests.
+    pub features: String,
+    /// Well-known models that it can offer in full, the best one first.
+    pub models: Vec<CpuModel>,
+}
+
 /// What a host reports about itself in its heartbeats.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct HostFacts {
@@ -258,6 +292,8 @@ pub struct HostFacts {
     pub files: Vec<PathBuf>,
     /// `kvm` or `tcg`, with the reason.
     pub accelerator: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub processor: Option<Processor>,
     pub version: String,
     /// Problems that an operator should look at, such as unknown QEMU processes.
     pub warnings: Vec<String>,
@@ -277,6 +313,8 @@ impl HostFacts {
         checks.require_at_most("facts.absent_pools", self.absent_pools.len(), MAX_FACTS);
         checks.require_at_most("facts.files", self.files.len(), MAX_FACTS);
         checks.require_at_most("facts.warnings", self.warnings.len(), MAX_FACTS);
+        let models = self.processor.as_ref().map_or(0, |it| it.models.len());
+        checks.require_at_most("facts.processor.models", models, MAX_FACTS);
         let mut require_short = |field: String, text: &str| {
             let bytes = text.len();
             checks.require(bytes <= MAX_FACT_BYTES, field, || {

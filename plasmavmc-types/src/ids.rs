@@ -81,6 +81,17 @@ uuid_id!(
     "pool id"
 );
 
+impl OperationId {
+    /// The id of an operation that the controller begins. It has no randomness, but begins only one for a VM at a
+    /// revision of the store.
+    pub fn decided_at(vm: VmId, revision: u64) -> Self {
+        // Any large odd number: it spreads the revision over all digits.
+        const SPREAD: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
+        let spread = u128::from(revision).wrapping_mul(SPREAD);
+        Self(Uuid::from_u128(vm.0.as_u128() ^ spread))
+    }
+}
+
 macro_rules! counter {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*

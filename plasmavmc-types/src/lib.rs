@@ -37,7 +37,7 @@ pub use environment::{DoneScript, Environment, EnvironmentObject};
 pub use guest::GuestFacts;
 pub use host::{
     Capacity, Departure, Heartbeat, HeartbeatFields, HeartbeatSequence, HostFacts, HostMode, HostRecord, Leaving,
-    PoolPlace, Session, SessionState, Usage,
+    PoolPlace, Processor, Session, SessionState, Usage,
 };
 pub use ids::{
     AttemptId, BootId, CopiesEpoch, Epoch, Generation, HostId, Incarnation, InstanceNonce, OperationId, PoolId, VmId,

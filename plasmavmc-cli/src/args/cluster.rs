@@ -26,8 +26,8 @@ pub enum HostCommand {
     /// Move all VMs to other hosts, and place no new ones here
     ///
     /// Running VMs are migrated live, those with the highest priority first. The command says which ones stay and why, and
-    /// fails if there are any. After Ctrl-C, the migrations that have begun go on; run it again for the rest. `plasmavmc
-    /// host activate` ends the drain.
+    /// fails if there are any. The cluster does the work, also after Ctrl-C. Run it again to retry migrations that have
+    /// failed. `plasmavmc host activate` ends the drain.
     #[command(
         after_help = "Examples:\n  plasmavmc host drain h1\n  plasmavmc host drain h1 --maintenance --parallel 4\n  plasmavmc host drain h1 --no-migrate"
     )]
@@ -47,10 +47,10 @@ pub enum HostCommand {
     },
     /// Empty a host before a shutdown or reboot, and wait until it is empty
     ///
-    /// Its VMs power off once their agents have answered; their desired state stays "on". They start on other hosts if
-    /// they fit there, otherwise when this host is back. A VM that does not power off in time is killed. This command
-    /// does not switch the machine off. The preparation ends when the host has booted again, or with `plasmavmc host
-    /// activate`.
+    /// VMs whose disks another host has already are migrated live. The others power off; their desired state stays "on".
+    /// They start on other hosts if they fit there, otherwise when this host is back. A VM that does not power off in time
+    /// is killed. This command does not switch the machine off. The preparation ends when the host has booted again, or
+    /// with `plasmavmc host activate`.
     ///
     /// The unit plasmavmc-guests runs this at every shutdown of a host.
     #[command(
@@ -63,9 +63,12 @@ pub enum HostCommand {
         /// The host of the contacted server
         #[arg(long)]
         this_host: bool,
-        /// Whether its VMs start on other hosts, or wait for this one
+        /// Whether its VMs go to other hosts, or wait for this one
         #[arg(long, value_enum, default_value = "move", env = "PLASMAVMC_ON_SHUTDOWN")]
         vms: LeavingVms,
+        /// How long VMs may migrate at most, before the remaining ones power off; 0s: none migrates
+        #[arg(long, value_name = "TIME", default_value = "60s", value_parser = parse_time_or_zero, env = "PLASMAVMC_MIGRATE_FOR")]
+        migrate_for: Duration,
         /// How long guests may take to power off
         #[arg(long, default_value = "90s", value_parser = parse_duration)]
         within: Duration,
@@ -193,6 +196,22 @@ pub enum ClusterCommand {
     /// Show the members and their roles
     #[command(after_help = "Example:\n  plasmavmc cluster members")]
     Members,
+    /// Show which migrations would even out the hosts, and carry them out
+    ///
+    /// Hosts are compared by the share of their memory that is promised to VMs. They are balanced if these shares differ
+    /// by less than 10 points, or if no move would help. VMs also go to the hosts that they prefer, and never away from
+    /// them.
+    #[command(
+        after_help = "Examples:\n  plasmavmc cluster balance\n  plasmavmc cluster balance --apply\n  plasmavmc cluster balance --per-hour 4"
+    )]
+    Balance {
+        /// Migrate the VMs now, one after the other
+        #[arg(long)]
+        apply: bool,
+        /// From now on, let the cluster migrate up to so many VMs in an hour by itself; 0 ends that
+        #[arg(long, value_name = "N", conflicts_with = "apply", value_parser = whole_number(0..=60, 4))]
+        per_hour: Option<u32>,
+    },
     /// Remove a host that runs nothing
     #[command(
         after_help = "Examples:\n  plasmavmc cluster remove h3\n  plasmavmc cluster remove h3 --dead\n  plasmavmc cluster remove h3 --stolen"
@@ -280,6 +299,13 @@ pub struct RemoveArgs {
     /// Do not ask for confirmation
     #[arg(short, long)]
     pub yes: bool,
+}
+
+fn parse_time_or_zero(text: &str) -> Result<Duration, String> {
+    match text {
+        "0" | "0s" => Ok(Duration::ZERO),
+        _ => parse_duration(text),
+    }
 }
 
 pub(super) fn parse_host(text: &str) -> Result<String, String> {

@@ -160,7 +160,7 @@ pub struct BoardArgs {
     /// q35, pc, or a version of one, such as pc-q35-7.2
     #[arg(long, value_name = "TYPE")]
     pub machine: Option<String>,
-    /// A CPU model of QEMU; by default the best that the host offers
+    /// A CPU model of QEMU; by default all features of the host, or the best model that all hosts have
     #[arg(long, value_name = "MODEL")]
     pub cpu: Option<String>,
     /// Number of CPU sockets

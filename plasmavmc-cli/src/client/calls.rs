@@ -30,7 +30,7 @@ use plasmavmc_proto::api::{
     ApplyEnvironmentRequest, ApplyEnvironmentResponse, EnvironmentPlan, ForgetEnvironmentRequest,
     ForgetEnvironmentResponse, ListEnvironmentsRequest, ListEnvironmentsResponse, PlanEnvironmentRequest,
 };
-use plasmavmc_proto::api::{BackupRequest, BackupResponse};
+use plasmavmc_proto::api::{BackupRequest, BackupResponse, BalancePlan, PlanBalanceRequest, SetBalancingRequest};
 use plasmavmc_proto::api::{
     CheckGuestRequest, DescribeGuestRequest, ExecInGuestRequest, ExecInGuestResponse, GuestHealth, GuestInfo,
 };
@@ -130,6 +130,9 @@ asks! {
     ActivateHostRequest => Host, HostServiceClient::activate_host;
     // A repeated request only restarts the time limit.
     PrepareHostShutdownRequest => Host, HostServiceClient::prepare_host_shutdown;
+    PlanBalanceRequest => BalancePlan, HostServiceClient::plan_balance;
+    // Idempotent: it is a setting.
+    SetBalancingRequest => BalancePlan, HostServiceClient::set_balancing;
     ListNetworksRequest => ListNetworksResponse, NetworkServiceClient::list_networks;
     // Idempotent: an existing network, or one that is already as requested, is not changed again.
     CreateNetworkRequest => Network, NetworkServiceClient::create_network;

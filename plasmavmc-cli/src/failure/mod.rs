@@ -104,12 +104,13 @@ pub enum Failure {
         operation: Box<Operation>,
         waited: Duration,
     },
-    /// VMs did not leave a host in time.
-    #[error("host {host} still has {} after {}: {}", text::vms(vms.len()), text::round(*waited), vms.join(", "))]
+    /// VMs did not leave a host.
+    #[error("host {host} still has {}{}: {}", text::vms(vms.len()), text::after(*waited), vms.join(", "))]
     StillThere {
         host: String,
         vms: Vec<String>,
-        waited: Duration,
+        /// `None`: they cannot leave, however long one waits.
+        waited: Option<Duration>,
     },
     /// A VM runs, or was started, but did not get as far as the user wanted.
     #[error("{what}")]
@@ -173,6 +174,7 @@ impl Failure {
             Failure::Answered { answer, .. } => exit_of(answer.code),
             Failure::Nobody { tried, .. } => exit_of_tried(tried),
             Failure::Operation { operation } => exit_of(text::code_of(operation)),
+            Failure::StillThere { waited: None, .. } => Exit::Refused,
             Failure::StillRunning { .. } | Failure::StillThere { .. } => Exit::TimedOut,
             Failure::NotStarted { exit, .. } | Failure::NotReached { exit, .. } => *exit,
             Failure::Interrupted { .. } => Exit::Interrupted,
@@ -180,7 +182,9 @@ impl Failure {
             Failure::Differs(_) => Exit::Differs,
             // The reader closed our standard output, as `| head` does: this is not an error.
             Failure::Io { source, .. } if source.kind() == io::ErrorKind::BrokenPipe => Exit::Ok,
-            Failure::NotConfirmed | Failure::Io { .. } | Failure::Unhealthy(_) => Exit::Failed,
+            Failure::NotConfirmed | Failure::Io { .. } | Failure::Unhealthy(_) => {
+                Exit::Failed
+            }
         }
     }
 }

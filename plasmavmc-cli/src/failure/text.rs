@@ -103,7 +103,7 @@ impl Failure {
                 format!("or give it up: plasmavmc op cancel {}", operation.id),
             ],
             Failure::StillThere { host, .. } => vec![
-                format!("see what keeps them: plasmavmc vm list --host {host}"),
+                format!("see what keeps them: plasmavmc host get {host}"),
                 format!("or leave the host as it is: plasmavmc host activate {host}"),
             ],
             Failure::NotReached { vm, .. } => vec![format!("see what the guest does: plasmavmc vm console {vm}")],
@@ -122,6 +122,10 @@ impl Failure {
             _ => Vec::new(),
         }
     }
+}
+
+pub(super) fn after(waited: Option<Duration>) -> String {
+    waited.map_or_else(String::new, |waited| format!(" after {}", round(waited)))
 }
 
 fn remedies_of(answer: &Answer) -> Vec<String> {

@@ -32,7 +32,7 @@ macro_rules! described {
 }
 
 described! {
-    ClusterMember ClusterStatus CreateTokenResponse CreateUserResponse CreateVmRequest Event ExplainVmResponse
+    BalancePlan ClusterMember ClusterStatus CreateTokenResponse CreateUserResponse CreateVmRequest Event ExplainVmResponse
     Environment EnvironmentPlan GuestScript PullImageRequest
     GuestHealth GuestInfo Host Image ListVolumesResponse Network Offer Operation Pool RepairGuestResponse
     SetSshKeysResponse SetTimingsResponse User Vm VmFate VmSpec WatchVmsResponse WhoAmIResponse

@@ -1,6 +1,6 @@
 //! Hosts, and the pools and networks on them.
 
-use plasmavmc_proto::api::{Host, Network, Pool, host};
+use plasmavmc_proto::api::{BalanceMove, Host, LeavingVm, Network, Pool, host, leaving_vm};
 
 use super::detail::Detail;
 use super::milliseconds;
@@ -59,6 +59,16 @@ pub fn hosts_table(hosts: &[Host], colours: bool) -> String {
             accelerator.into(),
             host.addresses.join(",").into(),
         ]);
+    }
+    table.written(colours)
+}
+
+pub fn moves_table(moves: &[BalanceMove], colours: bool) -> String {
+    let mut table = Table::new(&["VM", "FROM", "TO", "SENDS", "GAIN"]);
+    for next in moves {
+        let sends = if next.copies_disks { "disks, memory" } else { "memory" };
+        let cells = [next.vm.as_str(), &next.from, &next.to, sends, &next.gain];
+        table.row(cells.map(Cell::from).into());
     }
     table.written(colours)
 }
@@ -147,7 +157,14 @@ pub fn host_text(host: &Host) -> String {
         .line("networks", host.networks.join(", "));
     detail
         .line("accelerator", &host.accelerator)
+        .line("common cpu", &host.cpu_model)
         .line("version", &host.version);
+    let leaving = host.leaving.iter().map(|vm: &LeavingVm| match vm.state() {
+        leaving_vm::State::Stays => vm.text.clone(),
+        leaving_vm::State::Migrates => format!("VM {} migrates: {}", vm.vm, vm.text),
+        _ => format!("VM {} waits for its turn", vm.vm),
+    });
+    detail.lines("still here", leaving);
     detail.lines("warnings", host.warnings.iter());
     detail.written()
 }

@@ -31,7 +31,7 @@ pub use age::{age, clock_time, milliseconds};
 pub use cluster::{fates_table, members_table, status_text, timings_table};
 pub use event::event_line;
 pub use guest::{channel_text, health_text, info_text};
-pub use host::{host_text, hosts_table, networks_table, pools_table};
+pub use host::{host_text, hosts_table, moves_table, networks_table, pools_table};
 pub use image::{images_table, offers_table};
 pub use operation::{operation_text, operations_table};
 pub use table::{Cell, Table, Tone};

@@ -7,24 +7,30 @@
 //! ```
 //! The record is the permission to commit. The commit is one transaction of the source, after its QEMU has reported that
 //! the destination has all memory: it deletes the record, and writes the next placement and its status. What the two
-//! hosts do is in [`crate::reconcile`].
+//! hosts do is in [`crate::reconcile`]. A client begins a migration, or the controller: for a [`drain`], or to [`balance`].
 //!
 //! Must never: end a migration without comparing its record, because the commit may be on its way.
+
+pub mod balance;
+pub mod cpu;
+pub mod drain;
 
 use std::num::NonZeroU64;
 
 use plasmavmc_types::{
-    AttemptId, HostId, Migration, MigrationSide, Operation, OperationId, OperationState, VmId, VmSpec,
+    AttemptId, HostId, Migration, MigrationSide, Operation, OperationId, OperationKind, OperationState, VmId, VmRecord,
+    VmSpec,
 };
 
 use crate::code::Code;
 use crate::copies::{Known, record};
 use crate::devices::Difference;
-use crate::lifecycle::{Rejection, refusal};
+use crate::lifecycle::{Admission, Rejection, admit, refusal};
 use crate::placement::{Asked, Loads, Roll};
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, Heard, Stored, VmView};
+use crate::visible;
 
 /// What a client asks for.
 #[derive(Debug, Clone, Copy)]
@@ -36,43 +42,147 @@ pub struct Request {
     pub operation: OperationId,
 }
 
-/// The record of a migration that may begin, for a VM that [`crate::lifecycle::admit`] has admitted.
+/// The record of a migration that may begin, for a VM that [`admit`] has admitted.
 pub fn prepare(view: &ClusterView, heard: &Heard, request: Request) -> Result<Migration, Rejection> {
-    let refused = |why: String| {
-        let message = format!("VM {} cannot be migrated: {why}", view.vm_name(request.vm));
-        refusal(Code::FailedPrecondition, "NOT_MIGRATABLE", message)
-    };
-    let does_not_run = || refused("it does not run".to_owned());
-    let vm = view.vms.get(&request.vm).ok_or_else(does_not_run)?;
-    let (Some(record), Some(placement), Some(status)) = (&vm.record, &vm.placement, vm.current_status()) else {
-        return Err(does_not_run());
-    };
-    if record.value.spec().tpm {
-        return Err(refused("the state of its TPM moves only while it is off".to_owned()));
+    Chooser::new(view, heard, &Roll::of(view, heard), &Loads::of(view)).prepare(request)
+}
+
+/// Finds destinations for several VMs, on the same load of the hosts.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Chooser<'a> {
+    view: &'a ClusterView,
+    heard: &'a Heard,
+    roll: &'a Roll<'a>,
+    loads: &'a Loads,
+}
+
+/// A migration that nobody has asked for, and that may begin.
+#[derive(Debug, Clone)]
+pub(crate) struct Planned<'a> {
+    pub record: &'a VmRecord,
+    pub migration: Migration,
+    admission: Admission,
+}
+
+impl<'a> Chooser<'a> {
+    pub fn new(view: &'a ClusterView, heard: &'a Heard, roll: &'a Roll<'a>, loads: &'a Loads) -> Self {
+        Self {
+            view,
+            heard,
+            roll,
+            loads,
+        }
     }
-    let copies_disks = vm.copies.is_some() || record::is_possible(view, record.value.spec());
-    let (roll, loads) = (Roll::of(view, heard), Loads::of(view));
-    let asked = roll.ask(&loads, request.vm).ok_or_else(does_not_run)?;
-    let asked = if copies_disks { asked.with_copied_disks() } else { asked };
-    let to = destination(view, &asked, placement.value.host, request);
-    let to = to.map_err(|why| refused(why + remedy(record.value.spec(), copies_disks)))?;
-    let next = placement.value.next_in(view.settings().recovery.generation, to);
-    let side = |placement: plasmavmc_types::Placement, attempt| MigrationSide {
-        placement,
-        attempt,
-        session: view.revision_of(&Key::Session(placement.host)),
-    };
-    Ok(Migration {
-        operation: request.operation,
-        from: side(placement.value, status.value.attempt),
-        to: side(
-            next.ok_or_else(|| refused("it has no more incarnations".to_owned()))?,
-            AttemptId::from_uuid(request.operation.as_uuid()),
-        ),
-        copies_disks,
-        bandwidth_mb: request.bandwidth_mb,
-        receiver: None,
-    })
+
+    fn ask(&self, record: &VmRecord) -> Option<Asked<'a>> {
+        let asked = self.roll.ask(self.loads, record.id())?;
+        Some(match copies_disks(self.view, record) {
+            true => asked.with_copied_disks(),
+            false => asked,
+        })
+    }
+
+    fn prepare(&self, request: Request) -> Result<Migration, Rejection> {
+        let view = self.view;
+        let refused = |why: String| {
+            let message = format!("VM {} cannot be migrated: {why}", view.vm_name(request.vm));
+            refusal(Code::FailedPrecondition, "NOT_MIGRATABLE", message)
+        };
+        let does_not_run = || refused("it does not run".to_owned());
+        let vm = view.vms.get(&request.vm).ok_or_else(does_not_run)?;
+        let (Some(record), Some(placement), Some(status)) = (&vm.record, &vm.placement, vm.current_status()) else {
+            return Err(does_not_run());
+        };
+        if record.value.spec().tpm {
+            return Err(refused("the state of its TPM moves only while it is off".to_owned()));
+        }
+        let copies_disks = copies_disks(view, &record.value);
+        let asked = self.ask(&record.value).ok_or_else(does_not_run)?;
+        let to = destination(view, &asked, placement.value.host, request);
+        let to = to.map_err(|why| refused(why + remedy(record.value.spec(), copies_disks)))?;
+        let next = placement.value.next_in(view.settings().recovery.generation, to);
+        let side = |placement: plasmavmc_types::Placement, attempt| MigrationSide {
+            placement,
+            attempt,
+            session: view.revision_of(&Key::Session(placement.host)),
+        };
+        Ok(Migration {
+            operation: request.operation,
+            from: side(placement.value, status.value.attempt),
+            to: side(
+                next.ok_or_else(|| refused("it has no more incarnations".to_owned()))?,
+                AttemptId::from_uuid(request.operation.as_uuid()),
+            ),
+            copies_disks,
+            bandwidth_mb: request.bandwidth_mb,
+            receiver: None,
+        })
+    }
+
+    /// Makes the same checks as for a client.
+    fn plan(&self, vm: &VmView, record: &'a VmRecord, to: Option<HostId>) -> Result<Planned<'a>, Rejection> {
+        let (view, id) = (self.view, record.id());
+        let shown = visible::vm(view, self.heard, id);
+        let admission = admit(OperationKind::Migrate, vm, &view.open_operations(id), &shown)?;
+        let migration = self.prepare(Request {
+            vm: id,
+            to,
+            bandwidth_mb: None,
+            operation: OperationId::decided_at(id, view.revision),
+        })?;
+        Ok(Planned {
+            record,
+            migration,
+            admission,
+        })
+    }
+}
+
+impl Planned<'_> {
+    pub fn destination(&self) -> HostId {
+        self.migration.to.placement.host
+    }
+
+    pub fn sends_disks(&self, view: &ClusterView) -> bool {
+        sends_disks(view, self.record.id(), &self.migration)
+    }
+
+    /// Creates its operation and its record.
+    pub fn begin(mut self, view: &ClusterView, now_ms: u64) -> Transaction {
+        let (vm, name) = (self.record.id(), self.record.spec().name.clone());
+        self.admission.step = first_step(view, vm, &self.migration);
+        let id = self.migration.operation;
+        let operation = self.admission.operation(id, OperationKind::Migrate, vm, name, now_ms);
+        begin(self.admission.into_change(operation), vm, self.migration)
+    }
+}
+
+/// Whether a destination needs a copy of the VM's disks.
+fn copies_disks(view: &ClusterView, vm: &VmRecord) -> bool {
+    view.vms.get(&vm.id()).is_some_and(|vm| vm.copies.is_some()) || record::is_possible(view, vm.spec())
+}
+
+/// Whether the destination does not have the disks yet.
+pub(crate) fn sends_disks(view: &ClusterView, vm: VmId, migration: &Migration) -> bool {
+    migration.copies_disks && !has_replica(view, vm, migration.to.placement.host)
+}
+
+fn has_replica(view: &ClusterView, vm: VmId, host: HostId) -> bool {
+    Known::of(view, vm).is_some_and(|known| known.is_there(host))
+}
+
+/// The VMs that may run, with their records and their hosts.
+fn living(view: &ClusterView) -> impl Iterator<Item = (&VmView, &VmRecord, HostId)> {
+    let may_run = |vm: &&VmView| vm.current_status().is_some() && !visible::runs_nowhere(vm);
+    let vms = view.vms.values().filter(may_run);
+    vms.filter_map(|vm| Some((vm, &vm.record.as_ref()?.value, vm.placement.as_ref()?.value.host)))
+}
+
+/// The migrations that have failed or were cancelled.
+fn given_up(view: &ClusterView) -> impl Iterator<Item = &Stored<Operation>> {
+    let has_failed = |it: &Operation| matches!(it.state, OperationState::Failed(_) | OperationState::Cancelled);
+    let operations = view.operations.values();
+    operations.filter(move |it| it.value.kind == OperationKind::Migrate && has_failed(&it.value))
 }
 
 /// The host that was asked for, or the best one. The host of a replica comes first: only the memory has to be sent.
@@ -81,8 +191,7 @@ fn destination(view: &ClusterView, asked: &Asked<'_>, from: HostId, request: Req
         return Err(format!("it runs on {} already", view.host_name(from)));
     }
     let is_meant = |host: HostId| host != from && request.to.is_none_or(|to| to == host);
-    let has_replica = |host| Known::of(view, request.vm).is_some_and(|known| known.is_there(host));
-    let chosen = asked.choose_where(|host| is_meant(host) && has_replica(host));
+    let chosen = asked.choose_where(|host| is_meant(host) && has_replica(view, request.vm, host));
     if let Some(chosen) = chosen.or_else(|| asked.choose_where(is_meant)) {
         return Ok(chosen.host);
     }
@@ -126,8 +235,7 @@ pub fn begin(write: Transaction, vm: VmId, migration: Migration) -> Transaction 
 /// The first step of its operation, for people.
 pub fn first_step(view: &ClusterView, vm: VmId, migration: &Migration) -> String {
     let to = migration.to.placement.host;
-    let has_disks = !migration.copies_disks || Known::of(view, vm).is_some_and(|known| known.is_there(to));
-    match has_disks {
+    match !sends_disks(view, vm, migration) {
         true => format!("preparing host {}", view.host_name(to)),
         false => format!("copying its disks to {}", view.host_name(to)),
     }

@@ -1,8 +1,10 @@
 //! Where a VM may go, and who ends its migration. The simulator plays the rest.
 
-use plasmavmc_types::{HostMode, ObservedState, OperationKind, VmSpecFields};
+use plasmavmc_types::{Departure, HostMode, Leaving, ObservedState, VmSpecFields};
 
+use super::drain::{Fate, fates};
 use super::*;
+use crate::cancel::cancel;
 use crate::plan::plan;
 use crate::samples::{Cluster, NOW_MS, host_id, operation_id, vm_id};
 
@@ -27,8 +29,55 @@ fn migrating(cluster: Cluster, to: u32) -> Cluster {
     let mut cluster = cluster.with_operation_of(1, 1, OperationKind::Migrate, |operation| {
         operation.state = OperationState::Running;
     });
+    apply(&mut cluster, &write);
+    cluster
+}
+
+fn apply(cluster: &mut Cluster, write: &Transaction) {
     let revision = cluster.view.revision + 1;
-    assert!(write.apply_to(&mut cluster.view, revision));
+    assert!(write.apply_to(&mut cluster.view, revision), "{write:?}");
+}
+
+/// The cluster once the controller has nothing left to do.
+fn controlled(mut cluster: Cluster, now_ms: u64) -> Cluster {
+    for _ in 0..10 {
+        let actions = plan(&cluster.view, &cluster.heard, now_ms);
+        if actions.is_empty() {
+            return cluster;
+        }
+        actions.iter().for_each(|action| apply(&mut cluster, &action.change));
+    }
+    panic!("the controller does not come to rest");
+}
+
+/// VMs 1, 2, ... of so many GiB run on host 1 of three, which have 8 GiB each. Later VMs have higher priorities.
+fn crowded(sizes: &[u64]) -> Cluster {
+    (1..).zip(sizes).fold(Cluster::of_hosts(3), |cluster, (vm, size)| {
+        let edit = |spec: &mut VmSpecFields| (spec.memory_mb, spec.priority) = (size * 1024, vm.try_into().unwrap());
+        cluster
+            .with_vm_of(vm, edit)
+            .placed(vm, 1)
+            .says(vm, ObservedState::Running)
+    })
+}
+
+fn drained(cluster: Cluster, at_a_time: u8) -> Cluster {
+    cluster.change_host(1, |host| host.with_mode(HostMode::Draining).with_migrations(at_a_time))
+}
+
+/// The migrations under way, such as `vm1>h2`.
+fn under_way(cluster: &Cluster) -> Vec<String> {
+    let view = &cluster.view;
+    let to = |vm: &VmView| Some(view.host_name(vm.migration.as_ref()?.value.to.placement.host));
+    let each = view.vms.iter();
+    each.filter_map(|(id, vm)| Some(format!("{}>{}", view.vm_name(*id), to(vm)?)))
+        .collect()
+}
+
+fn cancelled(mut cluster: Cluster, vm: u32) -> Cluster {
+    let (view, id) = (&cluster.view, vm_id(vm));
+    let write = cancel(view.migration_of(id).unwrap(), view.vms.get(&id), NOW_MS).unwrap();
+    apply(&mut cluster, &write);
     cluster
 }
 
@@ -70,11 +119,7 @@ fn vms_that_must_be_apart_do_not_migrate_to_one_host() {
 #[test]
 fn the_controller_gives_up_what_can_no_longer_be_committed() {
     let check = |change: fn(Cluster) -> Cluster, expected: Option<&str>| {
-        let mut cluster = change(migrating(running(|_| {}), 2));
-        for action in plan(&cluster.view, &cluster.heard, NOW_MS) {
-            let revision = cluster.view.revision + 1;
-            assert!(action.change.apply_to(&mut cluster.view, revision), "{action:?}");
-        }
+        let cluster = controlled(change(migrating(running(|_| {}), 2)), NOW_MS);
         let told = match &cluster.view.operations[&operation_id(1)].value.state {
             OperationState::Failed(error) => error.message.strip_prefix("VM vm1 was not migrated: "),
             _ => None,
@@ -93,4 +138,111 @@ fn the_controller_gives_up_what_can_no_longer_be_committed() {
         |cluster| cluster.off(1),
         Some("it was stopped, deleted or moved meanwhile"),
     );
+}
+
+#[test]
+fn a_drain_migrates_the_most_important_vms_first_and_spreads_them() {
+    let check = |at_a_time, expected: &[&str]| {
+        assert_eq!(
+            under_way(&controlled(drained(crowded(&[2, 2, 2]), at_a_time), NOW_MS)),
+            expected
+        );
+    };
+    check(0, &[]);
+    check(1, &["vm3>h2"]);
+    check(2, &["vm2>h3", "vm3>h2"]);
+    let activated = drained(crowded(&[2]), 2).mode(1, HostMode::Active);
+    assert!(under_way(&controlled(activated, NOW_MS)).is_empty());
+}
+
+#[test]
+fn a_drain_tries_a_vm_once_for_each_request_and_waits_for_room() {
+    let why = |cluster: &Cluster| match fates(&cluster.view, &cluster.heard, host_id(1), NOW_MS).as_slice() {
+        [(_, Fate::Stays(why))] if under_way(cluster).is_empty() => why.clone(),
+        other => panic!("{other:?}"),
+    };
+    let closed = crowded(&[2]).mode(2, HostMode::Draining).mode(3, HostMode::Draining);
+    let waiting = controlled(drained(closed, 2), NOW_MS);
+    assert!(why(&waiting).contains("h2: it is being drained"));
+    let moving = controlled(waiting.mode(3, HostMode::Active), NOW_MS);
+    assert_eq!(under_way(&moving), ["vm1>h3"]);
+    let staying = controlled(cancelled(moving, 1), NOW_MS);
+    assert!(why(&staying).contains("cancelled"));
+    assert_eq!(under_way(&controlled(drained(staying, 2), NOW_MS)), ["vm1>h3"]);
+}
+
+#[test]
+fn guests_are_asked_to_power_off_as_soon_as_none_can_migrate_any_more() {
+    let departing = crowded(&[2]).departing(1, Leaving::Move, NOW_MS + 150_000);
+    let departing = departing.change_host(1, |host| {
+        let live = Departure {
+            migrate_until_ms: NOW_MS + 60_000,
+            ..*host.departure().unwrap()
+        };
+        host.with_departure(Some(live))
+    });
+    let times = |cluster: &Cluster| {
+        let departure = cluster.view.hosts[&host_id(1)].departure().unwrap();
+        (departure.migrate_until_ms, departure.until_ms - NOW_MS)
+    };
+    assert!(under_way(&controlled(departing.clone(), NOW_MS + 60_000)).is_empty());
+    let moving = controlled(departing, NOW_MS);
+    assert_eq!(
+        (under_way(&moving).len(), times(&moving)),
+        (1, (NOW_MS + 60_000, 150_000))
+    );
+    assert_eq!(times(&controlled(cancelled(moving, 1), NOW_MS + 1000)), (0, 91_000));
+}
+
+#[test]
+fn the_proposed_moves_even_out_the_hosts_and_nothing_is_proposed_after_them() {
+    let check = |cluster: Cluster, expected: &[&str]| {
+        let moves = balance::propose(&cluster.view, &cluster.heard);
+        assert_eq!(moves.iter().map(|it| it.gain.as_str()).collect::<Vec<_>>(), expected);
+        let after = moves.iter().fold(cluster, |cluster, it| {
+            let vm = (1..).find(|vm| vm_id(*vm) == it.vm).unwrap();
+            let to = (1..).find(|host| host_id(*host) == it.to).unwrap();
+            cluster.placed(vm, to).says(vm, ObservedState::Running)
+        });
+        assert_eq!(balance::propose(&after.view, &after.heard), []);
+    };
+    check(crowded(&[6]), &[]);
+    let follower = crowded(&[2]).with_vm_of(2, |vm| {
+        (vm.memory_mb, vm.affinity.prefer_together_with) = (2048, vec![vm_id(1)])
+    });
+    check(follower.placed(2, 1).says(2, ObservedState::Running), &[]);
+    let even = [
+        "memory of h1 from 75% to 38%, of h3 from 0% to 38%",
+        "memory of h1 from 38% to 13%, of h2 from 0% to 25%",
+    ];
+    check(crowded(&[1, 2, 3]), &even);
+    let one_host = ["memory of h1 from 75% to 38%, of h2 from 0% to 38%"];
+    check(crowded(&[1, 2, 3]).mode(3, HostMode::Maintenance), &one_host);
+    let mut packed = crowded(&[1, 2, 3]);
+    packed
+        .view
+        .set(|config| config.placement = crate::stored::PlacementMode::Pack);
+    check(packed, &[]);
+    let prefers =
+        |host: &str| running(|vm| (vm.memory_mb, vm.affinity.prefer_hosts) = (2048, vec![host.parse().unwrap()]));
+    check(
+        prefers("h2"),
+        &["the VM prefers that host; memory of h1 from 25% to 0%, of h2 from 0% to 25%"],
+    );
+    let beside = prefers("h1").with_vm_of(2, |vm| vm.tpm = true).placed(2, 1);
+    check(beside.says(2, ObservedState::Running), &[]);
+}
+
+#[test]
+fn the_controller_balances_only_if_told_and_no_more_often_than_told() {
+    let mut cluster = controlled(crowded(&[1, 2, 3]), NOW_MS);
+    assert!(under_way(&cluster).is_empty());
+    cluster.view.set(|config| config.balance_per_hour = 4.try_into().ok());
+    let first = controlled(cluster, NOW_MS);
+    assert_eq!(under_way(&first), ["vm3>h3"]);
+    let quarter_ms = balance::HOUR_MS / 4;
+    assert_eq!(under_way(&controlled(first.clone(), NOW_MS + quarter_ms)), ["vm3>h3"]);
+    let ended = controlled(cancelled(first, 3), NOW_MS + quarter_ms - 1);
+    assert!(under_way(&ended).is_empty());
+    assert_eq!(under_way(&controlled(ended, NOW_MS + quarter_ms)), ["vm2>h3"]);
 }

@@ -118,6 +118,10 @@ impl Loads {
         }
     }
 
+    pub fn on(&self, host: HostId) -> Load {
+        self.hosts.get(&host).copied().unwrap_or_default()
+    }
+
     /// The load of the hosts without this VM.
     pub(super) fn besides(&self, vm: VmId) -> Besides<'_> {
         let own = self.places.get(&vm).and_then(|place| Some((place.host, place.size?)));
@@ -171,7 +175,7 @@ pub(super) struct Besides<'a> {
 
 impl Besides<'_> {
     pub fn on(&self, host: HostId) -> Load {
-        let mut load = self.loads.hosts.get(&host).copied().unwrap_or_default();
+        let mut load = self.loads.on(host);
         if let Some((_, size)) = self.own.filter(|(place, _)| *place == host) {
             load.take(size);
         }

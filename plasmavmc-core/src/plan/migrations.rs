@@ -1,15 +1,92 @@
-//! Ends the live migrations that their hosts cannot end, because one of them is gone.
+//! Begins the live migrations that empty or balance hosts, and ends those whose hosts cannot, because one of them is gone.
 
-use plasmavmc_types::{HostMode, Migration, MigrationSide, OperationState, VmId};
+use plasmavmc_types::{
+    Departure, HostId, HostMode, Migration, MigrationSide, Operation, OperationKind, OperationState, VmId,
+};
 
-use super::{ControlKind, Planning, is_wanted_on};
+use super::{ControlAction, ControlKind, Planning, is_wanted_on};
 use crate::code::Code;
-use crate::migration::give_up;
+use crate::migration::balance::{HOUR_MS, resting};
+use crate::migration::drain::at_a_time;
+use crate::migration::{Chooser, Planned, give_up, sends_disks};
 use crate::stored::Key;
-use crate::view::VmView;
+use crate::transaction::Transaction;
+use crate::view::{HostView, VmView};
 use crate::visible::is_fenced;
 
 impl Planning<'_> {
+    /// Only one, so that the next plan knows where it goes.
+    pub(super) fn begin_migration(&mut self) {
+        let chooser = Chooser::new(self.view, self.heard, &self.roll, &self.loads);
+        let mut hosts = self.view.hosts.iter();
+        let drains = hosts.find_map(|(id, host)| self.drain(&chooser, *id, host));
+        let action = drains.or_else(|| self.balance(&chooser));
+        let is_alone = |action: &ControlAction| action.vm.is_none() || self.actions.iter().all(|it| it.vm != action.vm);
+        let action = action.filter(is_alone);
+        self.actions.extend(action);
+    }
+
+    fn drain(&self, chooser: &Chooser<'_>, id: HostId, host: &HostView) -> Option<ControlAction> {
+        let at_a_time = usize::from(at_a_time(host, self.now_ms));
+        let drain = (at_a_time > 0).then(|| chooser.drain(id))?;
+        let record = host.record.as_ref()?;
+        let Some(next) = drain.waiting.into_iter().next() else {
+            // The remaining guests need not wait any longer to power off.
+            let departure = host.departure().filter(|_| drain.migrating.is_empty())?;
+            let departure = Departure {
+                until_ms: departure
+                    .until_ms
+                    .saturating_sub(departure.migrate_until_ms - self.now_ms),
+                migrate_until_ms: 0,
+                ..*departure
+            };
+            let change = Transaction::new().expect(Key::HostRecord(id), record.revision);
+            return Some(ControlAction {
+                kind: ControlKind::Drain,
+                vm: None,
+                change: change.put(record.value.clone().with_departure(Some(departure))),
+            });
+        };
+        let what = if host.departure().is_some() {
+            "shut down"
+        } else {
+            "drained"
+        };
+        let why = format!("host {} is being {what}", record.value.name());
+        let mut action = (drain.migrating.len() < at_a_time).then(|| self.migrate(ControlKind::Drain, next, &why))?;
+        action.change = action.change.expect(Key::HostRecord(id), record.revision);
+        Some(action)
+    }
+
+    /// Spreads the moves evenly over the hour, and waits while anything else migrates.
+    fn balance(&self, chooser: &Chooser<'_>) -> Option<ControlAction> {
+        let pause_ms = HOUR_MS / u64::from(self.view.settings().balance_per_hour?.get());
+        let mut recent = self.view.operations.values().map(|it| &it.value);
+        let is_recent = |it: &Operation| !it.is_ended() || self.now_ms.abs_diff(it.created_at_ms) < pause_ms;
+        if recent.any(|it| it.kind == OperationKind::Migrate && is_recent(it)) {
+            return None;
+        }
+        let (planned, gain) = chooser.balance(&resting(self.view, self.now_ms))?;
+        Some(self.migrate(ControlKind::Balance, planned, &gain))
+    }
+
+    fn migrate(&self, kind: ControlKind, planned: Planned<'_>, why: &str) -> ControlAction {
+        let (vm, to) = (planned.record.id(), planned.destination());
+        let text = format!("migrates to {}: {why}", self.view.host_name(to));
+        let mut decision = self.decision(kind, vm, None, text);
+        decision.evidence = self
+            .view
+            .vms
+            .get(&vm)
+            .map(|vm| self.facts_of_vm(vm))
+            .unwrap_or_default();
+        ControlAction {
+            kind,
+            vm: Some(vm),
+            change: planned.begin(self.view, self.now_ms).because(decision),
+        }
+    }
+
     pub(super) fn end_migrations(&mut self) {
         let view = self.view;
         for (id, vm) in &view.vms {
@@ -36,6 +113,10 @@ impl Planning<'_> {
         let record = record.and_then(|host| host.record.as_ref());
         if record.is_none_or(|record| record.value.mode() != HostMode::Active) {
             return Some(format!("host {} takes no VMs any more", name(migration.to)));
+        }
+        let source = self.view.hosts.get(&migration.from.placement.host);
+        if source.is_some_and(|host| host.departure().is_some()) && sends_disks(self.view, id, migration) {
+            return Some(format!("host {} is being shut down", name(migration.from)));
         }
         let operation = self.view.migration_of(id);
         let is_late = operation.is_none_or(|operation| self.now_ms >= operation.value.deadline_ms);

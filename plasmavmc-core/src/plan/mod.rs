@@ -10,12 +10,13 @@
 //!   place     VMs that are wanted on and not placed yet
 //!   moves     stopped VMs on a host that cannot start them, or is being drained
 //!   copies    which hosts have copies of replicated disks; VMs whose host has lost what it had of them
+//!   migrations  of VMs on a host that is drained or shut down; else one that balances the hosts
 //!   notes     why something waits
 //!   garbage   operations that were kept long enough
 //! ```
 //! Each action is one transaction. It compares everything that the decision was based on, and contains the decision
 //! with its evidence. A plan never changes the same thing twice. After all of it was carried out, the next plan is
-//! empty.
+//! empty, except that each plan begins only one migration.
 //!
 //! Must never: move a VM that may run (a move needs proof: its host reports that nothing of it runs, it was never
 //! claimed, or it was leased and its host is fenced); act on a fence that is not stored yet; write what it did not
@@ -67,6 +68,9 @@ pub enum ControlKind {
     Failover,
     /// Adds or gives up a copy of a VM's disks.
     Copies,
+    /// Begins the migration of a VM whose host is drained or shut down, or ends the time for that.
+    Drain,
+    Balance,
     Forget,
     FinishOperation,
     NoteWaiting,
@@ -82,6 +86,8 @@ impl ControlKind {
             ControlKind::Replace => "relocate",
             ControlKind::Retry => "retry-elsewhere",
             ControlKind::Copies => "copies",
+            ControlKind::Drain => "drain",
+            ControlKind::Balance => "balance",
             ControlKind::Forget => "forget",
             ControlKind::FinishOperation => "finish",
             ControlKind::NoteWaiting => WAIT,
@@ -102,6 +108,7 @@ pub fn plan(view: &ClusterView, heard: &Heard, now_ms: u64) -> Vec<ControlAction
     planning.place_all();
     planning.move_stopped();
     planning.keep_copies();
+    planning.begin_migration();
     planning.collect_garbage();
     planning.actions
 }

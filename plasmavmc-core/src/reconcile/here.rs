@@ -260,6 +260,8 @@ pub struct Here {
     /// The host is about to be switched off: nothing is started, and running VMs power off, to be started later by the
     /// host that has them next.
     pub departs: Option<Departure>,
+    /// The next time at which a departure has consequences: guests are asked to power off, or they are killed.
+    pub departure_due_ms: Option<u64>,
     /// Everything up to this revision is included.
     pub revision: u64,
     /// The wall clock.
@@ -336,14 +338,17 @@ impl Here {
         }
         let record = stored.and_then(|host| host.record.as_ref());
         let mode = record.map(|record| record.value.mode());
+        let departure = stored.and_then(|host| host.departure()).copied();
+        let mut due = departure.iter().flat_map(|it| [it.migrate_until_ms, it.until_ms]);
         Self {
             host,
             host_name: view.host_name(host),
             session,
             lease,
-            takes_starts: mode == Some(HostMode::Active),
+            takes_starts: mode == Some(HostMode::Active) && departure.is_none_or(|it| it.migrate_until_ms <= now_ms),
             in_maintenance: mode == Some(HostMode::Maintenance),
-            departs: stored.and_then(|host| host.departure()).copied(),
+            departs: departure.filter(|it| it.migrate_until_ms <= now_ms),
+            departure_due_ms: due.find(|at_ms| *at_ms > now_ms),
             revision: view.revision,
             now_ms,
             vms,

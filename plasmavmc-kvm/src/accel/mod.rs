@@ -15,6 +15,7 @@
 
 mod decision;
 mod firmware;
+mod processor;
 mod remembered;
 mod trial;
 
@@ -23,6 +24,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 pub use decision::{Accelerator, Decision, Outcome, Refusal, Wanted, check_architecture, decide};
+pub use processor::processor;
 pub use trial::{DEADLINE, TrialError};
 
 const KVM_DEVICE: &str = "/dev/kvm";

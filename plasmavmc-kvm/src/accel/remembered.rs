@@ -8,9 +8,8 @@ use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-
-use super::decision::Outcome;
 
 /// A host has few machine types and CPU models; beyond this limit the oldest entry is removed.
 const MAX_ENTRIES: usize = 64;
@@ -60,20 +59,25 @@ pub fn boot_id() -> Option<String> {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Content {
+struct Content<T> {
     boot_id: String,
-    entries: Vec<(Key, Outcome)>,
+    entries: Vec<(Key, T)>,
 }
 
 /// Returns the outcome for this key from `file`, if it was recorded since this boot.
-pub fn recall(file: &Path, boot_id: &str, key: &Key) -> Option<Outcome> {
+pub fn recall<T: DeserializeOwned>(file: &Path, boot_id: &str, key: &Key) -> Option<T> {
     let content = load(file, boot_id)?;
     let (_, outcome) = content.entries.into_iter().rfind(|(known, _)| known == key)?;
     Some(outcome)
 }
 
 /// Adds an outcome to `file`, and removes those of earlier boots.
-pub fn remember(file: &Path, boot_id: &str, key: Key, outcome: Outcome) -> std::io::Result<()> {
+pub fn remember<T: Serialize + DeserializeOwned>(
+    file: &Path,
+    boot_id: &str,
+    key: Key,
+    outcome: T,
+) -> std::io::Result<()> {
     let mut content = load(file, boot_id).unwrap_or(Content {
         boot_id: boot_id.to_owned(),
         entries: Vec::new(),
@@ -91,17 +95,22 @@ pub fn remember(file: &Path, boot_id: &str, key: Key, outcome: Outcome) -> std::
     Ok(())
 }
 
-fn load(file: &Path, boot_id: &str) -> Option<Content> {
+fn load<T: DeserializeOwned>(file: &Path, boot_id: &str) -> Option<Content<T>> {
     if std::fs::metadata(file).ok()?.len() > MAX_FILE_BYTES {
         return None;
     }
-    let content: Content = serde_json::from_slice(&std::fs::read(file).ok()?).ok()?;
+    let content: Content<T> = serde_json::from_slice(&std::fs::read(file).ok()?).ok()?;
     (content.boot_id == boot_id).then_some(content)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::accel::Outcome;
+
+    fn recall(file: &Path, boot_id: &str, key: &Key) -> Option<Outcome> {
+        super::recall(file, boot_id, key)
+    }
 
     fn key(directory: &Path, cpu: &str) -> Key {
         Key::of(&directory.join("qemu"), "q35", cpu).unwrap()

@@ -1,6 +1,6 @@
 //! The parts that a VM has only one of: its identity, processors, memory, firmware, channels and single devices.
 
-use plasmavmc_types::{DirectBoot, Display, Firmware, GuestWatchdog, MachineFamily, VmId, VmSpec};
+use plasmavmc_types::{CpuModel, DirectBoot, Display, Firmware, GuestWatchdog, MachineFamily, VmId, VmSpec};
 
 use super::disk::SCSI_ID;
 use super::option::{Arguments, Object, path_text};
@@ -38,8 +38,8 @@ pub fn vm_id_of<T: AsRef<str>>(arguments: &[T]) -> Option<VmId> {
 }
 
 /// The CPU model that a VM gets on a host with this accelerator.
-pub fn cpu_model(spec: &VmSpec, accelerator: Accelerator) -> &str {
-    match (&spec.cpu.model, accelerator) {
+pub fn cpu_model<'a>(spec: &'a VmSpec, usual: Option<&'a CpuModel>, accelerator: Accelerator) -> &'a str {
+    match (spec.cpu.model.as_ref().or(usual), accelerator) {
         (Some(model), _) => model.as_str(),
         (None, Accelerator::Kvm) => "host",
         (None, Accelerator::Tcg) => "max",
@@ -91,7 +91,7 @@ pub(super) fn write_machine(
         Accelerator::Kvm => arguments.plain("-accel", "kvm"),
         Accelerator::Tcg => arguments.plain("-accel", "tcg,thread=multi"),
     }
-    arguments.plain("-cpu", cpu_model(spec, host.accelerator));
+    arguments.plain("-cpu", cpu_model(spec, host.cpu_model.as_ref(), host.accelerator));
     let (cpus, sockets) = (spec.vcpus.to_string(), spec.cpu.sockets.to_string());
     let cores = (spec.vcpus / spec.cpu.sockets.max(1)).to_string();
     arguments.keyed(

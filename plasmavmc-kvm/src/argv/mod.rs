@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use plasmavmc_types::{DiskBus, DiskLocation, NicModel, ShortName, VmId, VmSpec};
+use plasmavmc_types::{CpuModel, DiskBus, DiskLocation, NicModel, ShortName, VmId, VmSpec};
 use serde::{Deserialize, Serialize};
 
 use crate::refused::{Reason, Refused};
@@ -48,6 +48,9 @@ pub struct HostFacts {
     pub qemu: QemuVersion,
     pub accelerator: Accelerator,
     pub uefi: UefiFirmwares,
+    /// For a VM that names no CPU model. `None`: all features of this host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpu_model: Option<CpuModel>,
 }
 
 /// The UEFI firmware that is installed.
@@ -99,6 +102,9 @@ pub struct Placed {
 pub struct Incoming {
     /// With its version: `q35` means another one in each version of QEMU.
     pub machine: String,
+    /// See [`HostFacts::cpu_model`].
+    #[serde(default)]
+    pub cpu_model: Option<CpuModel>,
     /// Devices that were added and removed have left other addresses than a start assigns.
     pub slots: PciSlots,
     pub scsi_ids: BTreeMap<ShortName, usize>,

@@ -51,6 +51,8 @@ pub struct Description {
     pub spec: VmSpec,
     pub incoming: Incoming,
     pub accelerator: Accelerator,
+    /// With KVM, it is that of the host for every CPU model.
+    vendor: String,
     /// The bits that the guest reads with CPUID, by leaf and register.
     features: BTreeMap<String, u64>,
 }
@@ -61,15 +63,23 @@ impl Description {
         if self.accelerator != other.accelerator {
             return Some("only one of the two hosts runs it with KVM".to_owned());
         }
+        if self.vendor != other.vendor {
+            let (from, to) = (&self.vendor, &other.vendor);
+            return Some(format!(
+                "a guest that has booted on a processor of {from} could crash on one of {to}"
+            ));
+        }
         let lacking = self.features.iter().filter_map(|(word, bits)| {
             let lacks = bits & !other.features.get(word).copied().unwrap_or_default();
             (lacks != 0).then(|| format!("{word} {lacks:#x}"))
         });
         let lacking = lacking.reduce(|all, next| format!("{all}, {next}"))?;
+        let remedy = match &self.spec.cpu.model {
+            Some(model) => format!("Give the VM another cpu.model than {model}, or none, and restart it once"),
+            None => "Restart the VM once: it then gets a CPU model that all hosts have".to_owned(),
+        };
         Some(format!(
-            "the processor lacks features that the guest may use (CPUID {lacking}). Give the VM a CPU model that both \
-             hosts have, such as 'plasmavmc vm update {} --set cpu.model=Nehalem', and restart it once",
-            self.spec.name
+            "the processor lacks features that the guest may use (CPUID {lacking}). {remedy}"
         ))
     }
 }
@@ -186,10 +196,16 @@ async fn describe(qmp: &Qmp, record: &StartRecord) -> Result<Description, Machin
         spec: record.spec.clone(),
         incoming: Incoming {
             machine: machine.ok_or_else(|| unexpected("machine type"))?.to_owned(),
+            cpu_model: record.host.cpu_model.clone(),
             slots: record.slots.clone(),
             scsi_ids,
         },
         accelerator: record.host.accelerator,
+        vendor: get(first, "vendor")
+            .await?
+            .as_str()
+            .ok_or_else(|| unexpected("CPU vendor"))?
+            .to_owned(),
         features: words.iter().filter_map(named).collect(),
     })
 }
@@ -364,17 +380,22 @@ mod tests {
         let with = |accelerator, bits| Description {
             spec: VmSpec::new(VmSpecFields::new(VmName::new("web").unwrap(), 1, 64)).unwrap(),
             incoming: Incoming {
+                cpu_model: None,
                 machine: "pc-q35-7.2".to_owned(),
                 slots: crate::argv::PciSlots::default(),
                 scsi_ids: BTreeMap::new(),
             },
             accelerator,
+            vendor: "GenuineIntel".to_owned(),
             features: [("0x1.0.ECX".to_owned(), bits)].into(),
         };
         let source = with(Accelerator::Kvm, 0b011);
         assert_eq!(source.obstacle_in(&with(Accelerator::Kvm, 0b111)), None);
         let told = source.obstacle_in(&with(Accelerator::Kvm, 0b101)).unwrap();
-        assert!(told.contains("0x1.0.ECX 0x2") && told.contains("cpu.model"), "{told}");
+        assert!(
+            told.contains("0x1.0.ECX 0x2") && told.contains("Restart the VM"),
+            "{told}"
+        );
         assert!(source.obstacle_in(&with(Accelerator::Tcg, 0b011)).is_some());
     }
 }

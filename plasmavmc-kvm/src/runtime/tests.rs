@@ -16,6 +16,7 @@ fn record(number: u128) -> StartRecord {
     let host = HostFacts {
         qemu: QemuVersion::OLDEST,
         accelerator: Accelerator::Tcg,
+        cpu_model: None,
         uefi: UefiFirmwares::default(),
     };
     let placed = Placed::default();

@@ -70,6 +70,7 @@ pub fn host(qemu: QemuVersion, accelerator: Accelerator) -> HostFacts {
     HostFacts {
         qemu,
         accelerator,
+        cpu_model: None,
         uefi,
     }
 }

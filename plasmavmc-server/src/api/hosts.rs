@@ -1,5 +1,8 @@
 //! `plasmavmc.HostService`.
 
+use std::num::NonZeroU32;
+
+use plasmavmc_core::migration::{balance, drain};
 use plasmavmc_core::protection::{Fate, after_loss};
 use plasmavmc_core::view::{ClusterView, Heard, Stored, revision_of};
 use plasmavmc_core::visible;
@@ -16,7 +19,7 @@ use super::backend::Backend;
 use super::error::{ApiError, ClusterError};
 use super::{Api, find_host, show};
 use crate::clock::wall_ms;
-use crate::store::{Key, Transaction};
+use crate::store::{ClusterConfig, Key, TheCluster, Transaction};
 
 pub(super) async fn list(backend: &Backend, stale: bool) -> Result<ListHostsResponse, ApiError> {
     if !stale {
@@ -69,14 +72,67 @@ fn seen(backend: &Backend, view: &ClusterView, heard: &Heard, id: HostId) -> Opt
     if backend.scope.is_limited() {
         host.warnings.clear();
         host.fenced_because.clear();
+        return Some(host);
     }
+    let leaving = drain::fates(view, heard, id, wall_ms()).into_iter().map(|(vm, fate)| {
+        let (state, text) = match fate {
+            drain::Fate::Migrates(step) => (api::leaving_vm::State::Migrates, step),
+            drain::Fate::Waits => (api::leaving_vm::State::Waits, String::new()),
+            drain::Fate::Stays(why) => (api::leaving_vm::State::Stays, why),
+        };
+        let (vm, state) = (view.vm_name(vm), state.into());
+        api::LeavingVm { vm, state, text }
+    });
+    host.leaving = leaving.collect();
     Some(host)
 }
 
+async fn plan_balance(backend: &Backend) -> Result<api::BalancePlan, ApiError> {
+    if backend.scope.is_limited() {
+        return Err(ApiError::NeedsFullView("balance the hosts"));
+    }
+    backend.catch_up().await?;
+    Ok(backend.look(|view, heard| {
+        let moves = balance::propose(view, heard).into_iter().map(|it| api::BalanceMove {
+            vm: view.vm_name(it.vm),
+            from: view.host_name(it.from),
+            to: view.host_name(it.to),
+            copies_disks: it.sends_disks,
+            gain: it.gain,
+        });
+        api::BalancePlan {
+            moves: moves.collect(),
+            moves_per_hour: view.settings().balance_per_hour.map_or(0, NonZeroU32::get),
+        }
+    }))
+}
+
+async fn set_balancing(backend: &Backend, moves_per_hour: u32) -> Result<api::BalancePlan, ApiError> {
+    let mut checks = Checks::of("balancing");
+    checks.require_range("moves_per_hour", moves_per_hour, 0..=MOST_MOVES_PER_HOUR);
+    checks.finish(())?;
+    let change = backend.change(|view| {
+        let stored = view.config.get(&TheCluster).ok_or(ApiError::Starting)?;
+        let next = ClusterConfig {
+            balance_per_hour: NonZeroU32::new(moves_per_hour),
+            ..stored.value.clone()
+        };
+        let write = Transaction::new().expect(Key::CONFIG, stored.revision);
+        Ok((next != stored.value).then(|| write.put(next)))
+    });
+    change.await?;
+    plan_balance(backend).await
+}
+
 /// Also cancels a prepared shutdown, since a new mode decides how the whole host is used.
-pub(super) async fn set_mode(backend: &Backend, host: &str, mode: HostMode) -> Result<api::Host, ApiError> {
+pub(super) async fn set_mode(
+    backend: &Backend,
+    host: &str,
+    mode: HostMode,
+    migrations: u8,
+) -> Result<api::Host, ApiError> {
     change(backend, host, |known| {
-        let next = known.record.value.with_mode(mode);
+        let next = known.record.value.with_mode(mode).with_migrations(migrations);
         match known.record.value.is_witness() && mode != HostMode::Active {
             true => Err(known.is_witness()),
             false => Ok(if mode == HostMode::Active {
@@ -91,11 +147,15 @@ pub(super) async fn set_mode(backend: &Backend, host: &str, mode: HostMode) -> R
 
 /// The default time for guests to power off.
 const DEPARTS_WITHIN_MS: u64 = 90_000;
+/// The default time for VMs to migrate before that.
+const MIGRATES_WITHIN_MS: u64 = 60_000;
+const MOST_MIGRATIONS: u32 = 16;
+const MOST_MOVES_PER_HOUR: u32 = 60;
 /// Guests need some time to power off.
 const LEAST_MS: u64 = 1000;
 const MOST_MS: u64 = 24 * 3600 * 1000;
 
-/// Makes the VMs of a host power off. They move to other hosts or wait for this one, until it boots again.
+/// Makes the VMs of a host migrate or power off. They move to other hosts or wait for this one, until it boots again.
 pub(super) async fn prepare_shutdown(
     backend: &Backend,
     asked: PrepareHostShutdownRequest,
@@ -111,12 +171,14 @@ pub(super) async fn prepare_shutdown(
     };
     let mut checks = Checks::of("preparation of a shutdown");
     checks.require_range("timeout_ms", within_ms, LEAST_MS..=MOST_MS);
+    let migrate_ms = asked.migrate_ms.unwrap_or(MIGRATES_WITHIN_MS);
+    checks.require_range("migrate_ms", migrate_ms, 0..=MOST_MS);
     checks.finish(())?;
     let host = match asked.id.as_str() {
         "" => backend.host.to_string(),
         named => named.to_owned(),
     };
-    let until_ms = wall_ms().saturating_add(within_ms);
+    let now_ms = wall_ms();
     change(backend, &host, |known| {
         let session = known.session.as_ref().filter(|session| session.value.is_open());
         // A witness runs no VMs, and may shut down at any time.
@@ -124,10 +186,19 @@ pub(super) async fn prepare_shutdown(
             return Ok(known.record.value.clone());
         }
         let session = session.ok_or_else(|| known.is_not_here())?;
+        let instance = session.value.instance;
+        let earlier = known.record.value.departure().filter(|it| it.instance == instance);
+        let migrate_until_ms = match earlier {
+            _ if leaving == Leaving::Stay || migrate_ms == 0 => 0,
+            // Guests that were asked to power off must not get another time in which they may run.
+            Some(earlier) => earlier.migrate_until_ms,
+            None => now_ms + migrate_ms,
+        };
         let departure = Departure {
-            instance: session.value.instance,
+            instance,
             leaving,
-            until_ms,
+            until_ms: now_ms.max(migrate_until_ms) + within_ms,
+            migrate_until_ms,
         };
         Ok(known.record.value.clone().with_departure(Some(departure)))
     })
@@ -171,7 +242,8 @@ async fn change(
             let write = Transaction::new()
                 .expect(Key::HostRecord(id), known.record.revision)
                 .expect(Key::Session(id), revision_of(known.session.as_ref()));
-            Ok((known.record.value != next).then(|| write.put(next)))
+            // A new revision makes the controller try the migrations again that have failed.
+            Ok((known.record.value != next || next.migrations() > 0).then(|| write.put(next)))
         })
         .await?;
     shown(backend, host)
@@ -202,12 +274,22 @@ impl HostService for Api {
 
     async fn drain_host(&self, request: Request<DrainHostRequest>) -> Result<Response<api::Host>, Status> {
         let backend = self.backend(&request)?;
-        let DrainHostRequest { id, maintenance } = request.into_inner();
+        let DrainHostRequest {
+            id,
+            maintenance,
+            migrations,
+        } = request.into_inner();
+        let migrations = migrations.unwrap_or(drain::AT_A_TIME.into());
+        let mut checks = Checks::of("drain");
+        checks.require_range("migrations", migrations, 0..=MOST_MIGRATIONS);
+        let migrations = checks
+            .finish(u8::try_from(migrations).unwrap_or(u8::MAX))
+            .map_err(ApiError::from)?;
         let mode = match maintenance {
             true => HostMode::Maintenance,
             false => HostMode::Draining,
         };
-        Ok(Response::new(set_mode(&backend, &id, mode).await?))
+        Ok(Response::new(set_mode(&backend, &id, mode, migrations).await?))
     }
 
     async fn prepare_host_shutdown(
@@ -221,6 +303,23 @@ impl HostService for Api {
 
     async fn activate_host(&self, request: Request<ActivateHostRequest>) -> Result<Response<api::Host>, Status> {
         let (backend, id) = (self.backend(&request)?, request.into_inner().id);
-        Ok(Response::new(set_mode(&backend, &id, HostMode::Active).await?))
+        Ok(Response::new(set_mode(&backend, &id, HostMode::Active, 0).await?))
+    }
+
+    async fn plan_balance(
+        &self,
+        request: Request<api::PlanBalanceRequest>,
+    ) -> Result<Response<api::BalancePlan>, Status> {
+        Ok(Response::new(plan_balance(&self.backend(&request)?).await?))
+    }
+
+    async fn set_balancing(
+        &self,
+        request: Request<api::SetBalancingRequest>,
+    ) -> Result<Response<api::BalancePlan>, Status> {
+        let moves_per_hour = request.get_ref().moves_per_hour;
+        Ok(Response::new(
+            set_balancing(&self.backend(&request)?, moves_per_hour).await?,
+        ))
     }
 }

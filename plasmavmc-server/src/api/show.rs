@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use plasmavmc_core::copies::{Known, told};
 use plasmavmc_core::liveness::FENCE;
+use plasmavmc_core::migration::cpu::common_model;
 use plasmavmc_core::view::{ClusterView, Heard, HostView, Stored, VmView};
 use plasmavmc_core::visible::{self, HostState};
 use plasmavmc_proto::api;
@@ -307,16 +308,25 @@ pub fn host(view: &ClusterView, heard: &Heard, id: HostId) -> Option<api::Host> 
         let networks = view.networks.values().filter(is_here);
         host.networks = networks.map(|network| network.value.name.to_string()).collect();
         host.accelerator = heartbeat.facts.accelerator.clone();
+        let model = heartbeat
+            .facts
+            .processor
+            .as_ref()
+            .and_then(|own| common_model(view, id, own));
+        host.cpu_model = model.map(ToString::to_string).unwrap_or_default();
         host.version = heartbeat.facts.version.clone();
         host.warnings = heartbeat.facts.warnings.clone();
     }
-    let decisions = view.decisions.values().rev().map(|decision| &decision.value);
-    let mut fences = decisions.filter(|decision| decision.kind == FENCE && decision.host == Some(id));
-    if let Some(fence) = fences.next() {
+    Some(with_last_fence(view, id, host))
+}
+
+fn with_last_fence(view: &ClusterView, id: HostId, mut host: api::Host) -> api::Host {
+    let mut decisions = view.decisions.values().rev().map(|decision| &decision.value);
+    if let Some(fence) = decisions.find(|decision| decision.kind == FENCE && decision.host == Some(id)) {
         host.fenced_at_ms = fence.at_ms;
         host.fenced_because = fence.text.clone();
     }
-    Some(host)
+    host
 }
 
 fn pool_on(host: &HostName, facts: &HostFacts, pool: &PoolName) -> api::Pool {

@@ -94,6 +94,7 @@ pub async fn refresh(
         serde_json::from_slice::<HostRecord>(&stored.value).map_err(|error| ApiError::Internal(error.to_string()))?;
     // Keep what operators have set.
     let next = own.with_mode(known.mode()).with_departure(known.departure().copied());
+    let next = next.with_migrations(known.migrations());
     if next == known {
         return Ok(Refreshed::AsItWas);
     }

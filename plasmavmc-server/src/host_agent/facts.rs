@@ -13,7 +13,8 @@ use futures::future::join_all;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_net::uplink;
 use plasmavmc_types::{
-    BridgeName, Capacity, HostFacts, HostId, PoolId, PoolName, VmName, VmSpec, VmSpecFields, is_made_by_people,
+    BridgeName, Capacity, HostFacts, HostId, PoolId, PoolName, Processor, VmName, VmSpec, VmSpecFields,
+    is_made_by_people,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -189,6 +190,24 @@ impl Inventory {
         present
     }
 
+    /// The accelerator with its reason, and what guests can get with it.
+    async fn look_at_processor(&self, warnings: &mut Vec<String>) -> (String, Option<Processor>) {
+        let Some(spec) = usual_vm() else {
+            return (String::new(), None);
+        };
+        let verdict = match self.provisioner.accelerator_for(&spec).await {
+            Ok(verdict) => verdict,
+            Err(error) => return (format!("none: {error}"), None),
+        };
+        let processor = self.provisioner.processor(verdict.accelerator).await;
+        if let Err(error) = &processor {
+            warnings.push(format!(
+                "its CPU models are not known, so VMs may not be able to migrate: {error}"
+            ));
+        }
+        (format!("{}: {}", verdict.accelerator, verdict.reason), processor.ok())
+    }
+
     async fn probe(&mut self) -> bool {
         let cache = &self.cache;
         let read = |pool: &PoolName, me| cache.read(|view| probe::alive(view, pool, me));
@@ -202,13 +221,7 @@ impl Inventory {
         all_warnings.extend(self.probes.warnings());
         all_warnings.extend(self.provisioner.networks.warnings());
         all_warnings.extend(warnings.iter().cloned());
-        let accelerator = match usual_vm() {
-            Some(spec) => match self.provisioner.accelerator_for(&spec).await {
-                Ok(verdict) => format!("{}: {}", verdict.accelerator, verdict.reason),
-                Err(error) => format!("none: {error}"),
-            },
-            None => String::new(),
-        };
+        let (accelerator, processor) = self.look_at_processor(&mut all_warnings).await;
         let is_there = |pool: &&PoolName| present.pools.contains(pool);
         let shared_by_all = self.probes.passed().filter(is_there);
         let HostFacts { bridges, uplink, .. } = links();
@@ -224,6 +237,7 @@ impl Inventory {
             uplink,
             files: self.files.present().to_vec(),
             accelerator: cut(&accelerator),
+            processor,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             warnings: all_warnings.iter().take(MAX_LIST).map(|text| cut(text)).collect(),
         }

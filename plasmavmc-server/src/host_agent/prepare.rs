@@ -14,6 +14,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use plasmavmc_core::migration::cpu::common_model;
+use plasmavmc_core::view::ClusterView;
 use plasmavmc_guard::wire::Lease;
 use plasmavmc_kvm::accel;
 use plasmavmc_kvm::argv::{HostFacts, Incoming, Placed, PlacedImage, UefiFirmwares, cpu_model};
@@ -24,7 +26,7 @@ use plasmavmc_kvm::refused::{Reason, Refused};
 use plasmavmc_kvm::tap::TapError;
 use plasmavmc_net::NetError;
 use plasmavmc_types::{
-    AttemptId, CardName, Cdrom, Disk, Firmware, Generation, Incarnation, ShortName, VmId, VmSpec, Volume,
+    AttemptId, CardName, Cdrom, Disk, Firmware, Generation, Incarnation, Processor, ShortName, VmId, VmSpec, Volume,
 };
 
 use super::AgentConfig;
@@ -266,7 +268,7 @@ impl Provisioner {
         let question = accel::Question {
             program: self.kvm.qemu.program(),
             machine: spec.machine.as_str(),
-            cpu: cpu_model(spec, kvm),
+            cpu: cpu_model(spec, None, kvm),
         };
         let memory = self.config.state.join("accelerator.json");
         match accel::probe(self.config.accelerator, question, &memory).await {
@@ -274,6 +276,11 @@ impl Provisioner {
             Err(accel::AccelError::Refused(refused)) => Err(refused.into()),
             Err(accel::AccelError::Trial(error)) => Err(error.into()),
         }
+    }
+
+    pub async fn processor(&self, accelerator: accel::Accelerator) -> std::io::Result<Processor> {
+        let memory = self.config.state.join("processor.json");
+        accel::processor(self.kvm.qemu.program(), accelerator, &memory).await
     }
 
     /// Prepares everything for a start of a VM whose volumes were created before. Starts nothing yet.
@@ -295,7 +302,8 @@ impl Provisioner {
     /// The same for a QEMU that waits for the memory of a VM on another host. The disks are in use there, so they are
     /// neither claimed, checked nor grown.
     pub async fn plan_incoming(&self, start: &Start, incoming: Incoming) -> Result<StartPlan, StartError> {
-        let facts = self.facts(&start.spec).await?;
+        let mut facts = self.facts(&start.spec).await?;
+        facts.cpu_model.clone_from(&incoming.cpu_model);
         let mut placed = self.place(start).await?;
         find_volumes(start, &placed).await?;
         // Each call waits for some seconds.
@@ -360,9 +368,13 @@ impl Provisioner {
     }
 
     pub(super) async fn facts(&self, spec: &VmSpec) -> Result<HostFacts, StartError> {
+        let accelerator = self.accelerator_for(spec).await?.accelerator;
+        let own = self.processor(accelerator).await.ok();
+        let common = |view: &ClusterView| common_model(view, self.claimant.host, own.as_ref()?).cloned();
         Ok(HostFacts {
             qemu: self.kvm.qemu.version(),
-            accelerator: self.accelerator_for(spec).await?.accelerator,
+            accelerator,
+            cpu_model: self.cache.read(common),
             uefi: self.uefi.clone(),
         })
     }

@@ -99,12 +99,12 @@ const TABLE: &[(&str, Needs, &[&str])] = &[
     (
         "plasmavmc.HostService",
         VIEWER,
-        &["ListHosts", "GetHost", "PredictHostLoss"],
+        &["ListHosts", "GetHost", "PredictHostLoss", "PlanBalance"],
     ),
     (
         "plasmavmc.HostService",
         ADMIN,
-        &["DrainHost", "ActivateHost", "PrepareHostShutdown"],
+        &["DrainHost", "ActivateHost", "PrepareHostShutdown", "SetBalancing"],
     ),
     ("plasmavmc.NetworkService", VIEWER, &["ListNetworks"]),
     (

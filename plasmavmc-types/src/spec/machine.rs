@@ -17,7 +17,7 @@ pub struct Cpu {
     /// The vcpus are divided evenly among the sockets, as cores.
     #[serde(default = "one_socket")]
     pub sockets: u32,
-    /// Default: the best model that the host's accelerator offers.
+    /// Default: all features of the host, or if the hosts differ, the best model that all of them have.
     #[serde(default)]
     pub model: Option<CpuModel>,
 }

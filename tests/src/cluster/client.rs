@@ -121,6 +121,7 @@ impl Client {
     pub async fn drain(&self, host: &str) -> Result<(), Status> {
         let request = DrainHostRequest {
             id: host.to_owned(),
+            migrations: Some(0),
             ..Default::default()
         };
         self.hosts().drain_host(request).await.map(drop)

@@ -127,6 +127,7 @@ impl Place {
             facts: HostFacts {
                 qemu: self.host.qemu.version(),
                 accelerator: Accelerator::Tcg,
+                cpu_model: None,
                 uefi: UefiFirmwares::installed(),
             },
             placed: plasmavmc_kvm::argv::Placed::default(),

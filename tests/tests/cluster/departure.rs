@@ -44,7 +44,14 @@ fn what_runs_on_a_host_that_is_shut_down_leaves_it_or_waits_for_it() {
 
         let begun = Instant::now();
         let within = format!("{}s", WITHIN.as_secs());
-        let words = ["host", "prepare-shutdown", "--this-host", "--within", &within];
+        let words = [
+            "host",
+            "prepare-shutdown",
+            "--this-host",
+            "--migrate-for=0s",
+            "--within",
+            &within,
+        ];
         let cli = cluster.programs().cli.clone();
         let moves = async {
             let moved = until_elsewhere(&cluster, asked, &willing, BOOT).await?;

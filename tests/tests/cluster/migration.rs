@@ -1,10 +1,16 @@
 //! Running VMs move between three hosts.
 
+use std::fs::{File, Permissions};
+use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+
 use anyhow::{Result, ensure};
 use plasmavmc_proto::api::{CancelOperationRequest, Vm, operation, vm::State};
 use plasmavmc_tests::cluster::ha::migration::torture::{self, Options};
 use plasmavmc_tests::cluster::ha::migration::{Disks, Guest, HOSTS, SETTLES, begin, form, qemus_of};
 use plasmavmc_tests::cluster::{HostedCluster, in_network, until};
+use plasmavmc_tests::hosts::DiskPlan;
 use plasmavmc_types::Volume;
 
 fn on_three(test: impl AsyncFnOnce(&HostedCluster) -> Result<()> + Send) {
@@ -153,6 +159,114 @@ fn a_drain_moves_what_can_move_and_says_why_the_rest_stays() {
         }
         Ok(())
     });
+}
+
+#[test]
+fn a_host_is_emptied_for_its_shutdown_and_filled_again() {
+    on_three(async |cluster| {
+        let client = cluster.client(1)?;
+        let mut guest = Guest::start(cluster, 0, Disks::Replicated, 256).await?;
+        let from = guest.vm.host.clone();
+        let rather = format!("--prefer-host {from}");
+        typed(cluster, &format!("vm update guest-0 {rather}"), true, "").await?;
+        let local = "--vcpus 1 --memory 128M --agent none --disk pool=default,size=8M --copies 1";
+        typed(cluster, &format!("vm create local {local} {rather}"), true, "").await?;
+
+        // The VM whose disk would have to be copied does not wait for the end of this hour.
+        let line = format!("host prepare-shutdown {from} --migrate-for 1h --within 1s");
+        typed(cluster, &line, true, "guest-0: it runs on").await?;
+        guest.settle(cluster).await?;
+        guest.check().await?;
+        ensure!(guest.vm.host != from && client.get("local").await?.state() == State::Stopped);
+
+        typed(cluster, &format!("host activate {from}"), true, "").await?;
+        typed(cluster, "cluster balance", true, "the VM prefers that host").await?;
+        ensure!(client.get("guest-0").await?.host != from);
+        typed(
+            cluster,
+            "cluster balance --apply",
+            true,
+            &format!("guest-0: it runs on {from}"),
+        )
+        .await?;
+        typed(cluster, "cluster balance", true, "no migration").await?;
+        guest.settle(cluster).await?;
+        guest.check().await
+    });
+}
+
+#[test]
+fn hosts_with_different_processors_exchange_vms_and_balance_themselves() {
+    let cluster = HostedCluster::build_for_migrations(HOSTS).unwrap();
+    let older = cluster.lab().directory().join("qemu-without-avx2");
+    let script = "#!/bin/sh\nexec qemu-system-x86_64 \"$@\" -global max-x86_64-cpu.avx2=off\n";
+    std::fs::write(&older, script).unwrap();
+    std::fs::set_permissions(&older, Permissions::from_mode(0o755)).unwrap();
+    let outcome = cluster.run(async || {
+        let cluster = &cluster;
+        cluster.form_with(&["--qemu", &older.to_string_lossy()]).await?;
+        typed(cluster, "host get h1", true, "Westmere").await?;
+        let vm = create(cluster, "usual", "").await?;
+        typed(cluster, "vm update usual --prefer-host h3", true, "").await?;
+        typed(cluster, "cluster balance --per-hour 1", true, "balances itself").await?;
+        let has_moved = |vm: &Vm| vm.host == "h3" && vm.state() == State::Running;
+        cluster
+            .client(0)?
+            .until_vm(&vm.id, "to move", SETTLES, has_moved)
+            .await?;
+        typed(cluster, "vm explain usual", true, "the VM prefers that host").await?;
+        let there = qemus_of(cluster, 2, &vm.id);
+        let arguments = std::fs::read_to_string(format!("/proc/{}/cmdline", there[0]))?;
+        ensure!(arguments.contains("-cpu\0Westmere"), "{arguments}");
+
+        create(cluster, "all-features", "--cpu max").await?;
+        typed(
+            cluster,
+            "vm migrate all-features h3",
+            false,
+            "another cpu.model than max",
+        )
+        .await
+    });
+    outcome.unwrap();
+}
+
+#[test]
+fn a_vm_stays_if_its_disk_does_not_fit_at_the_destination() {
+    const DATA_MB: usize = 700;
+    let cluster = HostedCluster::build_with(HOSTS, DiskPlan::Limited { mib: 1024 }).unwrap();
+    let outcome = cluster.run(async || {
+        let cluster = &cluster;
+        cluster.form().await?;
+        let vm = create(
+            cluster,
+            "large",
+            &format!("--disk pool=default,size={DATA_MB}M,format=raw --copies 1"),
+        )
+        .await?;
+        let files = |host| -> Result<Vec<PathBuf>> {
+            let all = std::fs::read_dir(cluster.own_pool(host))?.flatten();
+            let names = all.filter(|it| {
+                it.file_name()
+                    .to_str()
+                    .is_some_and(|it| it.ends_with(&vm.id) && !it.starts_with('.'))
+            });
+            Ok(names.map(|it| it.path()).collect())
+        };
+        let data = vec![1; DATA_MB << 20];
+        File::options().write(true).open(&files(0)?[0])?.write_all(&data)?;
+        std::fs::write(cluster.own_pool(1).join("ballast"), &data)?;
+        typed(cluster, "vm migrate large h2", false, "space").await?;
+        until("the half copy to be deleted", SETTLES, async || {
+            ensure!(files(1)?.is_empty());
+            Ok(())
+        })
+        .await?;
+        let stays = cluster.client(0)?.get(&vm.id).await?;
+        ensure!((stays.state(), stays.pid) == (State::Running, vm.pid), "{stays:?}");
+        typed(cluster, "vm migrate large h3", true, "it runs on h3").await
+    });
+    outcome.unwrap();
 }
 
 #[test]

@@ -163,7 +163,7 @@ fn a_vm_gets_a_replica_by_itself_and_leaves_hosts_that_are_drained_or_shut_down(
         let new = file_of(cluster, hosts_of(cluster, &moved)?.1, &moved).metadata()?;
         ensure!(new.blocks() * 512 < new.len() / 2, "it is not thin: {new:?}");
 
-        let (is_done, said) = typed(cluster, owner, "host prepare-shutdown --this-host").await?;
+        let (is_done, said) = typed(cluster, owner, "host prepare-shutdown --this-host --migrate-for 0s").await?;
         ensure!(is_done, "{said}");
         until_elsewhere(cluster, replica, &moved, PROTECTED_WITHIN).await?;
         let said = journal.writes().await?;

@@ -124,7 +124,7 @@ async fn who_is_not_there_is_told_where_to_look() {
         );
     }
     for host in ["h9", NOBODY] {
-        let drained = hosts::set_mode(&cluster.backend, host, HostMode::Draining).await;
+        let drained = hosts::set_mode(&cluster.backend, host, HostMode::Draining, 0).await;
         check(drained, Code::NotFound, "HOST_NOT_FOUND", "'plasmavmc host list'");
         let listed = api::ListVmsRequest {
             host: host.to_owned(),

@@ -95,7 +95,7 @@ async fn whatever_keeps_the_store_from_writing_is_said_and_nothing_is_half_made(
         );
         fails();
         check(
-            hosts::set_mode(&cluster.backend, "h1", HostMode::Draining).await,
+            hosts::set_mode(&cluster.backend, "h1", HostMode::Draining, 0).await,
             code,
             reason,
             remedy,

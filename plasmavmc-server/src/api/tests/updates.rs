@@ -281,7 +281,7 @@ async fn a_host_is_emptied_of_what_is_stopped_and_taken_back() {
     let (cluster, _controller) = Played::led(2).await;
     let vm = running(&cluster, "web").await;
     done(&cluster, "web", STOP).await;
-    let drained = hosts::set_mode(&cluster.backend, &vm.host, HostMode::Draining)
+    let drained = hosts::set_mode(&cluster.backend, &vm.host, HostMode::Draining, 0)
         .await
         .unwrap();
     assert_eq!(drained.mode(), api::host::Mode::Draining);
@@ -294,11 +294,11 @@ async fn a_host_is_emptied_of_what_is_stopped_and_taken_back() {
         .await;
     let started = done(&cluster, "web", OperationKind::Start).await;
     assert_eq!(started.state(), api::operation::State::Done);
-    let active = hosts::set_mode(&cluster.backend, &vm.host, HostMode::Active)
+    let active = hosts::set_mode(&cluster.backend, &vm.host, HostMode::Active, 0)
         .await
         .unwrap();
     assert_eq!(active.mode(), api::host::Mode::Active);
-    let again = hosts::set_mode(&cluster.backend, &vm.host, HostMode::Active)
+    let again = hosts::set_mode(&cluster.backend, &vm.host, HostMode::Active, 0)
         .await
         .unwrap();
     assert_eq!(again.mode(), api::host::Mode::Active);
@@ -314,6 +314,7 @@ async fn a_shutdown_is_prepared_of_a_host_that_is_here_and_taken_back() {
             id: id.to_owned(),
             timeout_ms,
             vms: vms.into(),
+            migrate_ms: None,
         };
         hosts::prepare_shutdown(&cluster.backend, request).await
     };
@@ -342,7 +343,9 @@ async fn a_shutdown_is_prepared_of_a_host_that_is_here_and_taken_back() {
         let departure = stored.unwrap().value.departure().cloned();
         assert_eq!(departure.map(|departure| departure.leaving), Some(leaving));
     }
-    let active = hosts::set_mode(&cluster.backend, &own, HostMode::Active).await.unwrap();
+    let active = hosts::set_mode(&cluster.backend, &own, HostMode::Active, 0)
+        .await
+        .unwrap();
     assert_eq!(active.mode(), api::host::Mode::Active);
 
     let id = cluster.cache.read(|view| view.host_named("h2")).unwrap();

@@ -71,6 +71,7 @@ pub fn heartbeat(sequence: u64) -> Heartbeat {
             memory_mb: 1024,
         },
         facts: HostFacts {
+            processor: None,
             pools: vec![PoolName::new("default").unwrap(), PoolName::new("nfs").unwrap()],
             shared_pools: vec![PoolName::new("nfs").unwrap()],
             pool_ids: BTreeMap::new(),
@@ -230,6 +231,7 @@ pub fn config() -> ClusterConfig {
         recovery: Recovery::default(),
         ssh_keys: Vec::new(),
         key_change: None,
+        balance_per_hour: None,
     }
 }
 

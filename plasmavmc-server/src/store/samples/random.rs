@@ -450,12 +450,14 @@ prop_compose! {
         mode in select(vec![HostMode::Active, HostMode::Draining, HostMode::Maintenance]),
         has_cluster_address in any::<bool>(),
         witness in any::<bool>(),
-        departure in option::of((any_uuid(), any::<bool>(), any::<u64>())),
+        departure in option::of((any_uuid(), any::<bool>(), any::<u64>(), any::<u64>())),
+        migrations in any::<u8>(),
     ) -> HostRecord {
-        let departure = departure.map(|(instance, stays, until_ms)| Departure {
+        let departure = departure.map(|(instance, stays, until_ms, migrate_until_ms)| Departure {
             instance: InstanceNonce::from_uuid(instance),
             leaving: if stays { Leaving::Stay } else { Leaving::Move },
             until_ms,
+            migrate_until_ms,
         });
         let address: Address = format!("{name}:{port}").parse().unwrap();
         HostRecord::new(HostId::from_uuid(id), HostName::new(name).unwrap(), vec![address.clone()])
@@ -464,6 +466,7 @@ prop_compose! {
             .with_cluster_address(has_cluster_address.then_some(address))
             .with_witness(witness)
             .with_departure(departure)
+            .with_migrations(migrations)
     }
 }
 
@@ -501,6 +504,7 @@ prop_compose! {
             capacity: Capacity { vcpus, memory_mb },
             usage: Usage { vms, vcpus: vcpus_used, memory_mb: memory_used_mb },
             facts: HostFacts {
+                processor: None,
                 pool_ids: pools.iter().map(|pool| (pool.clone(), PoolId::from_uuid(session.boot_id.as_uuid()))).collect(),
                 pool_places: pools.iter().map(|pool| (pool.clone(), place.clone())).collect(),
                 shared_pools: pools.iter().take(1).cloned().collect(),

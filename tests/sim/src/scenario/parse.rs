@@ -262,6 +262,8 @@ impl Reading {
             ["set-back", name] => Outside::SetBack(host(name)?),
             ["take-out", name] => Outside::TakeOut(host(name)?),
             ["drain", name] => Outside::Mode(host(name)?, HostMode::Draining),
+            ["drain", name, "live"] => Outside::DrainLive(host(name)?),
+            ["depart", name, "live"] => Outside::DepartLive(host(name)?),
             ["maintenance", name] => Outside::Mode(host(name)?, HostMode::Maintenance),
             ["active", name] => Outside::Mode(host(name)?, HostMode::Active),
             ["depart", name] => Outside::Depart(host(name)?, Leaving::Move),

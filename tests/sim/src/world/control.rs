@@ -144,6 +144,15 @@ impl World {
 
     fn carry_out(&mut self, site: usize, life: u64, round: u64, action: ControlAction) {
         let mut change = action.change;
+        // This model has no copies of disks.
+        if change
+            .puts
+            .iter()
+            .any(|put| matches!(put, Entry::Migration(_, it) if it.copies_disks))
+        {
+            change.puts.clear();
+            change.decision = None;
+        }
         self.check_change(&change);
         match action.kind {
             ControlKind::Fence if self.breaks(Break::FenceWithoutHeartbeatGuard) => {

@@ -20,6 +20,7 @@ use crate::world::{Event, World};
 
 /// How long guests may take to power off before their host goes down.
 const DEPARTS_WITHIN_MS: u64 = 10_000;
+const MIGRATES_WITHIN_MS: u64 = 4000;
 /// An operation with this much time left must finish in time once all faults are repaired.
 const LEFT_MS: u64 = 70_000;
 
@@ -66,6 +67,10 @@ pub enum Outside {
     Mode(usize, HostMode),
     /// Prepares a host for its shutdown.
     Depart(usize, Leaving),
+    /// Drains a host, and has its VMs migrated.
+    DrainLive(usize),
+    /// Prepares a host for its shutdown, with some time for its VMs to migrate.
+    DepartLive(usize),
     GuestDies(u64),
     GuestPowersOff(u64),
     /// One of its writes finds the disk full, so the guest is halted.
@@ -228,7 +233,11 @@ impl World {
                 let change = Transaction::new().expect(Key::VmRecord(ids::vm(*number)), record.revision);
                 Some(change.put(Entry::VmRecord(next.id(), next)))
             }),
-            Outside::Mode(..) | Outside::Depart(..) | Outside::TakeOut(_) => self.call_of_host(call, &view, now_ms),
+            Outside::Mode(..)
+            | Outside::Depart(..)
+            | Outside::DrainLive(_)
+            | Outside::DepartLive(_)
+            | Outside::TakeOut(_) => self.call_of_host(call, &view, now_ms),
             Outside::Ask(number, kind) => self.ask(ids::vm(*number), *kind, false, now_ms),
             Outside::Migrate(number, site) => self.migrate(ids::vm(*number), *site, now_ms),
             Outside::Cancel(number) => {
@@ -259,26 +268,31 @@ impl World {
 
     /// An operator's request about a host.
     fn call_of_host(&self, call: &Outside, view: &ClusterView, now_ms: u64) -> Option<Transaction> {
+        let set_mode = |site: usize, mode, migrations| {
+            let record = view.hosts.get(&self.sites[site].host)?.record.as_ref()?;
+            let change = Transaction::new().expect(Key::HostRecord(record.value.id()), record.revision);
+            let next = record.value.with_mode(mode).with_departure(None);
+            Some(change.put(next.with_migrations(migrations)))
+        };
+        let depart = |site: usize, leaving, migrate_until_ms: u64| {
+            let host = view.hosts.get(&self.sites[site].host)?;
+            let (record, session) = (host.record.as_ref()?, host.session.as_ref()?);
+            let id = record.value.id();
+            let change = Transaction::new().expect(Key::HostRecord(id), record.revision);
+            let departure = Departure {
+                instance: session.value.instance,
+                leaving,
+                until_ms: now_ms.max(migrate_until_ms) + DEPARTS_WITHIN_MS,
+                migrate_until_ms,
+            };
+            let next = record.value.clone().with_departure(Some(departure));
+            Some(change.expect(Key::Session(id), session.revision).put(next))
+        };
         match call {
-            Outside::Mode(site, mode) => view.hosts.get(&self.sites[*site].host).and_then(|host| {
-                let record = host.record.as_ref()?;
-                let change = Transaction::new().expect(Key::HostRecord(record.value.id()), record.revision);
-                let next = record.value.with_mode(*mode).with_departure(None);
-                Some(change.put(next))
-            }),
-            Outside::Depart(site, leaving) => view.hosts.get(&self.sites[*site].host).and_then(|host| {
-                let (record, session) = (host.record.as_ref()?, host.session.as_ref()?);
-                let id = record.value.id();
-                let change = Transaction::new().expect(Key::HostRecord(id), record.revision);
-                let departure = Departure {
-                    instance: session.value.instance,
-                    leaving: *leaving,
-                    until_ms: now_ms + DEPARTS_WITHIN_MS,
-                };
-                let next = record.value.clone().with_departure(Some(departure));
-                let change = change.expect(Key::Session(id), session.revision);
-                Some(change.put(next))
-            }),
+            Outside::Mode(site, mode) => set_mode(*site, *mode, 0),
+            Outside::DrainLive(site) => set_mode(*site, HostMode::Draining, migration::drain::AT_A_TIME),
+            Outside::Depart(site, leaving) => depart(*site, *leaving, 0),
+            Outside::DepartLive(site) => depart(*site, Leaving::Move, now_ms + MIGRATES_WITHIN_MS),
             Outside::TakeOut(site) => {
                 let host = self.sites[*site].host;
                 let record = view.hosts.get(&host).and_then(|host| host.record.as_ref());

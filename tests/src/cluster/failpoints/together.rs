@@ -130,6 +130,7 @@ impl<'a> Together<'a> {
         let request = PrepareHostShutdownRequest {
             id: self.cluster.name(VICTIM),
             timeout_ms: 3000,
+            migrate_ms: Some(0),
             ..Default::default()
         };
         client.hosts().prepare_host_shutdown(request).await?;

@@ -152,12 +152,12 @@ impl Faults<'_> {
     fn host_fault(&mut self, site: usize, at_ms: u64, until_ms: u64) {
         match self.rng.below(13) {
             11 => {
-                let leaving = if self.rng.percent(50) {
-                    Leaving::Move
-                } else {
-                    Leaving::Stay
+                let departs = match self.rng.below(3) {
+                    0 => Outside::Depart(site, Leaving::Move),
+                    1 => Outside::Depart(site, Leaving::Stay),
+                    _ => Outside::DepartLive(site),
                 };
-                self.push(at_ms, Outside::Depart(site, leaving));
+                self.push(at_ms, departs);
                 if self.rng.percent(70) {
                     let goes = at_ms + self.rng.within((500, 12_000));
                     self.push(goes, Outside::PowerOff(site));
@@ -191,12 +191,12 @@ impl Faults<'_> {
                 }
             }
             9 => {
-                let mode = if self.rng.percent(50) {
-                    HostMode::Draining
-                } else {
-                    HostMode::Maintenance
+                let closes = match self.rng.below(3) {
+                    0 => Outside::Mode(site, HostMode::Draining),
+                    1 => Outside::Mode(site, HostMode::Maintenance),
+                    _ => Outside::DrainLive(site),
                 };
-                self.push(at_ms, Outside::Mode(site, mode));
+                self.push(at_ms, closes);
                 // Sent when there is a leader to accept it.
                 let stays = Outside::Mode(site, HostMode::Active);
                 self.events.push((HEAL_AT_MS + ACTIVE_AGAIN_MS, stays));

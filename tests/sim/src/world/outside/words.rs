@@ -15,6 +15,8 @@ impl Outside {
                 | Outside::Ha(..)
                 | Outside::Mode(..)
                 | Outside::Depart(..)
+                | Outside::DrainLive(_)
+                | Outside::DepartLive(_)
                 | Outside::TakeOut(_)
                 | Outside::Timings(_)
                 | Outside::Ask(..)
@@ -63,6 +65,8 @@ impl World {
             Outside::Delete(number, force) => format!("delete {}{}", vm(number), if *force { " force" } else { "" }),
             Outside::Ha(number, policy) => format!("ha {} {policy:?}", vm(number)).to_lowercase(),
             Outside::Mode(site, mode) => format!("{mode:?} {}", host(site)).to_lowercase(),
+            Outside::DrainLive(site) => format!("drain {} live", host(site)),
+            Outside::DepartLive(site) => format!("depart {} live", host(site)),
             Outside::Depart(site, leaving) => format!("depart {} {leaving:?}", host(site)).to_lowercase(),
             Outside::GuestDies(number) => format!("guest-dies {}", vm(number)),
             Outside::GuestPowersOff(number) => format!("guest-powers-off {}", vm(number)),

@@ -1,0 +1,97 @@
+//! Asks QEMU what guests can get of this host's processor.
+
+use std::io;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use plasmavmc_types::{CpuModel, Processor};
+use serde_json::Value;
+use sha2::{Digest, Sha256};
+use tokio::io::AsyncWriteExt;
+use tokio::process::Command;
+use tokio::time::timeout;
+
+use super::{Accelerator, remembered};
+
+const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
+/// The models that hosts agree on, the best one first. Those with protection against Spectre come before those without.
+const MODELS: [&str; 16] = [
+    "EPYC-Milan",
+    "EPYC-Rome",
+    "EPYC-IBPB",
+    "Icelake-Server-noTSX",
+    "Cascadelake-Server-noTSX",
+    "Skylake-Client-noTSX-IBRS",
+    "Broadwell-noTSX-IBRS",
+    "Haswell-noTSX-IBRS",
+    "IvyBridge-IBRS",
+    "Westmere-IBRS",
+    "Broadwell-noTSX",
+    "Haswell-noTSX",
+    "IvyBridge",
+    "SandyBridge",
+    "Westmere",
+    "Nehalem",
+];
+const QUESTIONS: &str = r#"{"execute": "qmp_capabilities"}
+{"execute": "query-cpu-definitions", "id": "models"}
+{"execute": "query-cpu-model-expansion", "arguments": {"type": "static", "model": {"name": "max"}}, "id": "features"}
+{"execute": "quit"}
+"#;
+
+/// The answer is kept in the file `memory` until the host reboots, or QEMU is replaced.
+pub async fn processor(program: &Path, accelerator: Accelerator, memory: &Path) -> io::Result<Processor> {
+    let machine = format!("none,accel={accelerator}");
+    let boot_and_key = remembered::boot_id().zip(remembered::Key::of(program, &machine, "max"));
+    if let Some(known) = boot_and_key
+        .as_ref()
+        .and_then(|(boot, key)| remembered::recall(memory, boot, key))
+    {
+        return Ok(known);
+    }
+    let answers = timeout(ANSWERS_WITHIN, ask(program, &machine)).await??;
+    let processor = read(&answers, accelerator).ok_or_else(|| io::Error::other("QEMU does not tell its CPU models"))?;
+    if let Some((boot, key)) = boot_and_key {
+        // Otherwise QEMU is asked again at the next start of the server.
+        let _ = remembered::remember(memory, &boot, key, processor.clone());
+    }
+    Ok(processor)
+}
+
+async fn ask(program: &Path, machine: &str) -> io::Result<String> {
+    let mut child = Command::new(program)
+        .args(["-no-user-config", "-nodefaults", "-display", "none"])
+        .args(["-machine", machine, "-qmp", "stdio"])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null())
+        .kill_on_drop(true)
+        .spawn()?;
+    // It stays open: QEMU drops the questions that it has not answered when its input ends.
+    let mut input = child.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?;
+    input.write_all(QUESTIONS.as_bytes()).await?;
+    let output = child.wait_with_output().await?;
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+fn read(answers: &str, accelerator: Accelerator) -> Option<Processor> {
+    let answers: Vec<Value> = answers.lines().flat_map(serde_json::from_str).collect();
+    let answer = |id: &str| answers.iter().find(|it| it["id"] == id).map(|it| &it["return"]);
+    let defined = answer("models")?.as_array()?;
+    let is_whole = |it: &Value| it["unavailable-features"].as_array().is_some_and(Vec::is_empty);
+    let is_offered = |name: &&str| defined.iter().any(|it| it["name"] == *name && is_whole(it));
+    let properties = answer("features")?["model"]["props"].as_object()?;
+    let mut features: Vec<&str> = properties
+        .iter()
+        .filter(|(_, is)| **is == true)
+        .map(|(name, _)| name.as_str())
+        .collect();
+    features.sort_unstable();
+    let digest = Sha256::digest(features.join(","));
+    Some(Processor {
+        kind: format!("{accelerator} {}", properties.get("vendor")?.as_str()?),
+        features: digest.iter().take(8).map(|byte| format!("{byte:02x}")).collect(),
+        models: MODELS.into_iter().filter(is_offered).flat_map(CpuModel::new).collect(),
+    })
+}
