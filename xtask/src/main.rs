@@ -86,7 +86,7 @@ enum Command {
                       `cargo test -p xtask` runs the same checks.")]
     Tidy,
     /// Compare with a peer on this machine; the last line is one JSON object
-    #[command(after_help = "Kinds: kv, vm, cluster, failover, disk, image, guest, apply\n\n\
+    #[command(after_help = "Kinds: kv, vm, cluster, failover, move, disk, image, guest, apply\n\n\
                             `cargo xtask bench kv --help` lists the options of a kind.")]
     Bench(Forwarded),
     /// Break things on purpose and check that nothing was lost; the last line is one JSON object

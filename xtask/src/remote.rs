@@ -16,7 +16,7 @@ use crate::{guest, step};
 pub fn bench(checkout: &Checkout, kind: &str, options: &[OsString]) -> Result<ExitCode> {
     match kind {
         "kv" => become_binary(checkout, Purpose::Bench, "plasmavmc-bench", kind, options),
-        "vm" | "cluster" => {
+        "vm" | "cluster" | "move" => {
             setup::ensure(checkout, Purpose::Guests)?;
             setup::ensure_libvirt()?;
             become_binary(checkout, Purpose::Test, "plasmavmc-bench", kind, options)
@@ -33,7 +33,7 @@ pub fn bench(checkout: &Checkout, kind: &str, options: &[OsString]) -> Result<Ex
         _ => Ok(unknown(
             "bench",
             kind,
-            "kv, vm, cluster, failover, disk, image, guest, apply",
+            "kv, vm, cluster, failover, move, disk, image, guest, apply",
         )),
     }
 }

@@ -12,8 +12,8 @@ use super::{MEMORY_MB, millis};
 const READY: Duration = Duration::from_secs(30);
 
 /// Its directories are mounted over the host's. Debian's daemon requires its users to exist, even if it is configured
-/// to use others.
-const SCRIPT: &str = r#"
+/// to use others. The second argument has more settings, and the third one more arguments.
+pub const SCRIPT: &str = r#"
 set -e
 cd "$1"
 mkdir -p lv/etc lv/lib lv/log lv/cache
@@ -30,13 +30,13 @@ cgroup_controllers = [ ]
 namespaces = [ ]
 remember_owner = 0
 CONF
-printf 'listen_tls = 0\nauth_unix_rw = "none"\nauth_unix_ro = "none"\n' >/etc/libvirt/libvirtd.conf
+printf 'listen_tls = 0\nauth_unix_rw = "none"\nauth_unix_ro = "none"\n%s\n' "$2" >/etc/libvirt/libvirtd.conf
 (cat /etc/passwd; echo 'libvirt-qemu:x:64055:64055::/:/usr/sbin/nologin') >lv/passwd
 (cat /etc/group; echo 'libvirt-qemu:x:64055:'; grep -q '^kvm:' /etc/group || echo 'kvm:x:64056:') >lv/group
 mount --bind lv/passwd /etc/passwd
 mount --bind lv/group /etc/group
 echo ready
-exec /usr/sbin/libvirtd --timeout 0 --pid-file "$1/lv/pid" >lv/log/daemon 2>&1
+exec /usr/sbin/libvirtd --timeout 0 --pid-file "$1/lv/pid" $3 >lv/log/daemon 2>&1
 "#;
 
 /// A running libvirt. Dropping it ends the daemon.

@@ -13,6 +13,7 @@ use plasmavmc_tests::bench::report::Report;
 use plasmavmc_tests::bench::sections::Section;
 use plasmavmc_tests::cluster::environment::bench as bench_apply;
 use plasmavmc_tests::cluster::ha::failover;
+use plasmavmc_tests::cluster::ha::migration::bench as bench_move;
 use plasmavmc_tests::{bench_cluster, bench_disk, bench_guest, bench_image, bench_vm};
 
 #[derive(Debug, Parser)]
@@ -32,6 +33,8 @@ enum Command {
     Cluster(bench_cluster::Options),
     /// A host loses its power: how soon its VMs run elsewhere.
     Failover(failover::Options),
+    /// How long a guest pauses in a live migration, compared with libvirt.
+    Move(bench_move::Options),
     /// What a replica costs the writes to a disk.
     Disk(bench_disk::Options),
     /// Importing images, cloning them and booting them, compared with the same by hand.
@@ -75,6 +78,7 @@ fn main() -> ExitCode {
         Command::Vm(options) => run_vm(&options),
         Command::Cluster(options) => run_cluster(&options),
         Command::Failover(options) => run_failover(&options),
+        Command::Move(options) => run_move(&options),
         Command::Disk(options) => run_disk(&options),
         Command::Image(options) => run_image(&options),
         Command::Guest(options) => run_guest(&options),
@@ -121,6 +125,11 @@ fn run_failover(options: &failover::Options) -> Result<()> {
 #[tokio::main(flavor = "current_thread")]
 async fn run_disk(options: &bench_disk::Options) -> Result<()> {
     println!("{}", serde_json::to_string(&bench_disk::run(options).await?)?);
+    Ok(())
+}
+
+fn run_move(options: &bench_move::Options) -> Result<()> {
+    println!("{}", serde_json::to_string(&bench_move::run(options)?)?);
     Ok(())
 }
 

@@ -68,7 +68,7 @@ pub fn run(checkout: &Checkout, bench: bool) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Installs libvirt, which `bench vm` compares with. These packages start no service: those that would are only
+/// Installs libvirt, which benchmarks compare with. These packages start no service: those that would are only
 /// recommended.
 pub fn ensure_libvirt() -> Result<()> {
     debian::ensure(debian::LIBVIRT)

@@ -7,6 +7,7 @@ use futures::FutureExt;
 use futures::future::try_join_all;
 use serde::Serialize;
 
+use super::guest::longest_gap;
 use super::torture::Spread;
 use super::{Disks, Guest, HOSTS, form};
 use crate::cluster::HostedCluster;
@@ -92,7 +93,7 @@ async fn gaps(guests: &[Guest], during: impl Future<Output = ()>) -> Result<Vec<
     let during = during.shared();
     let each = guests
         .iter()
-        .map(|guest| guest.longest_gap(PROBE_EVERY, during.clone().map(Ok)));
+        .map(|guest| longest_gap(guest.address, PROBE_EVERY, during.clone().map(Ok)));
     let gaps = try_join_all(each).await?;
     Ok(gaps.into_iter().map(|((), gap)| gap.as_millis()).collect())
 }

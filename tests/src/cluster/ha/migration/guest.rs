@@ -44,7 +44,7 @@ pub struct Guest {
     pub vm: Vm,
     pub disks: Disks,
     pub journal: Journal,
-    address: Ipv4Addr,
+    pub address: Ipv4Addr,
     /// A shell in the guest, and how often it was asked: it counts that, too.
     shell: (BufReader<TcpStream>, u64),
 }
@@ -141,43 +141,43 @@ impl Guest {
         })
         .await
     }
+}
 
-    /// Does something, and returns the longest time in which the guest did not answer meanwhile.
-    pub async fn longest_gap<T>(
-        &self,
-        probe_every: Duration,
-        during: impl Future<Output = Result<T>>,
-    ) -> Result<(T, Duration)> {
-        let answers = Arc::new(Mutex::new(vec![Instant::now()]));
-        let probes = async {
-            let mut every = tokio::time::interval(probe_every);
-            every.set_missed_tick_behavior(MissedTickBehavior::Skip);
-            loop {
-                every.tick().await;
-                tokio::spawn(probe((self.address, CLOSED_PORT).into(), Arc::clone(&answers)));
-            }
+/// Does something, and returns the longest time in which the guest with this address did not answer meanwhile.
+pub async fn longest_gap<T>(
+    address: Ipv4Addr,
+    probe_every: Duration,
+    during: impl Future<Output = Result<T>>,
+) -> Result<(T, Duration)> {
+    let answers = Arc::new(Mutex::new(vec![Instant::now()]));
+    let probes = async {
+        let mut every = tokio::time::interval(probe_every);
+        every.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        loop {
+            every.tick().await;
+            tokio::spawn(probe((address, CLOSED_PORT).into(), Arc::clone(&answers)));
+        }
+    };
+    let done = async {
+        let done = during.await?;
+        let ended = Instant::now();
+        let has_answered = async || {
+            answers
+                .lock()
+                .last()
+                .filter(|at| **at > ended)
+                .map(drop)
+                .ok_or("silent")
         };
-        let done = async {
-            let done = during.await?;
-            let ended = Instant::now();
-            let has_answered = async || {
-                answers
-                    .lock()
-                    .last()
-                    .filter(|at| **at > ended)
-                    .map(drop)
-                    .ok_or("silent")
-            };
-            until("the guest to answer", SETTLES, has_answered).await?;
-            anyhow::Ok(done)
-        };
-        let done = tokio::select! {
-            done = done => done?,
-            never = probes => never,
-        };
-        let longest = answers.lock().windows(2).map(|pair| pair[1] - pair[0]).max();
-        Ok((done, longest.unwrap_or_default()))
-    }
+        until("the guest to answer", SETTLES, has_answered).await?;
+        anyhow::Ok(done)
+    };
+    let done = tokio::select! {
+        done = done => done?,
+        never = probes => never,
+    };
+    let longest = answers.lock().windows(2).map(|pair| pair[1] - pair[0]).max();
+    Ok((done, longest.unwrap_or_default()))
 }
 
 /// One packet that is never sent again, so that a lost one does not count as a long pause.

@@ -3,6 +3,7 @@
 //! The [`Sampler`](super::Sampler) is of no use here, because a migration has two processes. The guest's journal shows a
 //! double run instead: a write is acknowledged twice.
 
+pub mod bench;
 pub mod drain;
 mod faults;
 mod guest;

@@ -11,6 +11,7 @@ use rand::{RngExt, SeedableRng};
 use serde::Serialize;
 
 use super::faults::{Case, Fault, STEPS, Side};
+use super::guest::longest_gap;
 use super::{Disks, Guest, HOSTS, SETTLES, begin, form};
 use crate::cluster::HostedCluster;
 
@@ -126,7 +127,7 @@ async fn in_a_row(cluster: &HostedCluster, guest: &mut Guest, count: usize, repo
             let operation = begin(&client, &guest.vm.id, to.clone(), 0).await?;
             client.until_ended(&operation.id, SETTLES).await
         };
-        let (ended, pause) = guest.longest_gap(Duration::from_millis(5), migrates).await?;
+        let (ended, pause) = longest_gap(guest.address, Duration::from_millis(5), migrates).await?;
         ensure!(ended.state() == State::Done, "{ended:?}");
         guest.settle(cluster).await?;
         ensure!(guest.vm.host == to, "{:?}", guest.vm);
