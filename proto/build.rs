@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use prost::Message;
 use prost_build::{Config, Service, ServiceGenerator};
 
-const FILES: [&str; 14] = [
+const FILES: [&str; 15] = [
     "plasmavmc/spec.proto",
     "plasmavmc/vm.proto",
     "plasmavmc/operation.proto",
@@ -18,6 +18,7 @@ const FILES: [&str; 14] = [
     "plasmavmc/event.proto",
     "plasmavmc/user.proto",
     "plasmavmc/guest.proto",
+    "plasmavmc/upgrade.proto",
     "plasmavmc/node.proto",
     "plasmavmc/agent.proto",
     "plasmavmc/environment.proto",

@@ -17,10 +17,10 @@ use crate::client::may_go_on;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::login::invitation_of;
-use crate::migrations;
 use crate::private_file::PrivateFile;
 use crate::show::{self, clock_time, members_table, status_text, timings_table};
 use crate::vm::{comment_of, confirm, keys_of};
+use crate::{migrations, upgrade};
 
 /// How long a server may take for the next part of a backup.
 const BACKUP_GOES_ON_WITHIN: Duration = Duration::from_secs(60);
@@ -46,6 +46,7 @@ pub async fn run(context: &Context, command: ClusterCommand) -> Result<(), Failu
                 .list(&members, || members_table(&members, context.screen.colours))
         }
         ClusterCommand::Balance { apply, per_hour } => migrations::balance(context, apply, per_hour).await,
+        ClusterCommand::Upgrade(args) => upgrade::run(context, args).await,
         ClusterCommand::Remove(args) => remove(context, args).await,
         ClusterCommand::RotateCa { yes } => {
             if !yes {

@@ -47,6 +47,7 @@ mod progress;
 mod resume;
 mod run;
 mod show;
+mod upgrade;
 mod user;
 mod vm;
 mod volume;

@@ -93,6 +93,15 @@ impl GuardClient {
         matches!(socket::connect(&self.directory), Err(Errno::CONNREFUSED | Errno::NOENT))
     }
 
+    /// The process of the guard. `None`: there is none.
+    pub async fn pid(&self) -> Result<Option<i32>, GuardClientError> {
+        if self.is_gone() {
+            return Ok(None);
+        }
+        let status = self.again(async |client| client.status().await).await?;
+        Ok(Some(status.pid))
+    }
+
     async fn client(&self) -> Result<Client, GuardClientError> {
         let mut kept = self.client.lock().await;
         if let Some(client) = kept.as_ref() {

@@ -27,6 +27,7 @@ pub mod control;
 pub mod ending;
 pub mod failpoint;
 pub mod host_agent;
+mod package;
 mod peers;
 pub mod program;
 mod recover;

@@ -212,6 +212,16 @@ pub enum ClusterCommand {
         #[arg(long, value_name = "N", conflicts_with = "apply", value_parser = whole_number(0..=60, 4))]
         per_hour: Option<u32>,
     },
+    /// Install a new package on all hosts, one after the other, while the VMs run
+    ///
+    /// First, every host gets the file, and checks that it could install it. Then each one installs it, which restarts its
+    /// server and none of its VMs. The next one follows when its server and its guard run the new programs, its VMs are
+    /// as before, and their replicas are in sync. At the first problem, the command stops. Run it again to go on: hosts
+    /// that have this package are left alone.
+    #[command(
+        after_help = "Examples:\n  plasmavmc cluster upgrade plasmavmc_0.2.0_amd64.deb\n  plasmavmc cluster upgrade plasmavmc_0.2.0_amd64.deb --host h3\n  plasmavmc cluster upgrade plasmavmc_0.2.0_amd64.deb --drain --yes"
+    )]
+    Upgrade(UpgradeArgs),
     /// Remove a host that runs nothing
     #[command(
         after_help = "Examples:\n  plasmavmc cluster remove h3\n  plasmavmc cluster remove h3 --dead\n  plasmavmc cluster remove h3 --stolen"
@@ -248,6 +258,25 @@ pub enum ClusterCommand {
         /// Replaced only by a complete backup
         file: PathBuf,
     },
+}
+
+#[derive(Debug, Args)]
+pub struct UpgradeArgs {
+    /// The Debian package
+    pub file: PathBuf,
+    /// Only this host, for a trial or while another one is off; may be given more than once
+    #[arg(long = "host", value_name = "HOST", value_parser = parse_host)]
+    pub hosts: Vec<String>,
+    /// Migrate the VMs of each host away first, and back afterwards. This takes longer, but then they do not depend on a
+    /// quick restart of its server
+    #[arg(long)]
+    pub drain: bool,
+    /// Begin with a host although a replica is not in sync, or although the quorum is lost while its server restarts
+    #[arg(long)]
+    pub force: bool,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    pub yes: bool,
 }
 
 #[derive(Debug, Args)]

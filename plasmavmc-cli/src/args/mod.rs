@@ -27,7 +27,7 @@ use crate::parse::parse_duration;
 pub use app::{AppArgs, AppCommand};
 pub use cluster::{
     ClusterCommand, HostCommand, LeavingVms, NetworkCommand, PoolCommand, RemoveArgs, SshKeysArgs, TimingsArgs,
-    TokenArgs,
+    TokenArgs, UpgradeArgs,
 };
 pub use convert::{ConvertArgs, DefinitionKind};
 pub use environment::{ApplyArgs, ApplyFilesArgs, DiffArgs, EnvironmentCommand};

@@ -10,6 +10,7 @@ use plasmavmc_proto::api::host_service_client::HostServiceClient;
 use plasmavmc_proto::api::image_service_client::ImageServiceClient;
 use plasmavmc_proto::api::network_service_client::NetworkServiceClient;
 use plasmavmc_proto::api::operation_service_client::OperationServiceClient;
+use plasmavmc_proto::api::upgrade_service_client::UpgradeServiceClient;
 use plasmavmc_proto::api::user_service_client::UserServiceClient;
 use plasmavmc_proto::api::vm_service_client::VmServiceClient;
 use plasmavmc_proto::api::volume_service_client::VolumeServiceClient;
@@ -41,6 +42,7 @@ use plasmavmc_proto::api::{
 };
 use plasmavmc_proto::api::{DeleteVolumeRequest, DeleteVolumeResponse, ListVolumesRequest, ListVolumesResponse};
 use plasmavmc_proto::api::{GetVmTelemetryRequest, agent::Telemetry};
+use plasmavmc_proto::api::{HostPackage, PackageRequest};
 use plasmavmc_proto::api::{ReadGuestFileRequest, ReadGuestFileResponse};
 use plasmavmc_proto::api::{RotateAuthorityRequest, RotateAuthorityResponse, SetSshKeysRequest, SetSshKeysResponse};
 use tonic::{Request, Status, Streaming};
@@ -133,6 +135,7 @@ asks! {
     PlanBalanceRequest => BalancePlan, HostServiceClient::plan_balance;
     // Idempotent: it is a setting.
     SetBalancingRequest => BalancePlan, HostServiceClient::set_balancing;
+    PackageRequest => HostPackage, UpgradeServiceClient::get_package;
     ListNetworksRequest => ListNetworksResponse, NetworkServiceClient::list_networks;
     // Idempotent: an existing network, or one that is already as requested, is not changed again.
     CreateNetworkRequest => Network, NetworkServiceClient::create_network;

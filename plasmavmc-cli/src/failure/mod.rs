@@ -112,6 +112,13 @@ pub enum Failure {
         /// `None`: they cannot leave, however long one waits.
         waited: Option<Duration>,
     },
+    #[error("the upgrade stops at host {host}: {problem}")]
+    Upgrade {
+        host: String,
+        problem: String,
+        /// The upgrade has drained the host.
+        is_drained: bool,
+    },
     /// A VM runs, or was started, but did not get as far as the user wanted.
     #[error("{what}")]
     NotReached { vm: String, what: String, exit: Exit },
@@ -182,7 +189,7 @@ impl Failure {
             Failure::Differs(_) => Exit::Differs,
             // The reader closed our standard output, as `| head` does: this is not an error.
             Failure::Io { source, .. } if source.kind() == io::ErrorKind::BrokenPipe => Exit::Ok,
-            Failure::NotConfirmed | Failure::Io { .. } | Failure::Unhealthy(_) => {
+            Failure::NotConfirmed | Failure::Io { .. } | Failure::Upgrade { .. } | Failure::Unhealthy(_) => {
                 Exit::Failed
             }
         }

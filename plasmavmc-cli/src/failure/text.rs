@@ -106,6 +106,12 @@ impl Failure {
                 format!("see what keeps them: plasmavmc host get {host}"),
                 format!("or leave the host as it is: plasmavmc host activate {host}"),
             ],
+            Failure::Upgrade { host, is_drained, .. } => {
+                let look = format!("look at it: plasmavmc host get {host}, and there: journalctl -u plasmavmc-server");
+                let activate = is_drained.then(|| format!("it is still drained: plasmavmc host activate {host}"));
+                let again = "then run this command again: it goes on where it has stopped".to_owned();
+                [look].into_iter().chain(activate).chain([again]).collect()
+            }
             Failure::NotReached { vm, .. } => vec![format!("see what the guest does: plasmavmc vm console {vm}")],
             Failure::Interrupted {
                 operation: Some(operation),

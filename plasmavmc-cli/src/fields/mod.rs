@@ -34,7 +34,7 @@ macro_rules! described {
 described! {
     BalancePlan ClusterMember ClusterStatus CreateTokenResponse CreateUserResponse CreateVmRequest Event ExplainVmResponse
     Environment EnvironmentPlan GuestScript PullImageRequest
-    GuestHealth GuestInfo Host Image ListVolumesResponse Network Offer Operation Pool RepairGuestResponse
+    GuestHealth GuestInfo Host HostPackage Image ListVolumesResponse Network Offer Operation Pool RepairGuestResponse
     SetSshKeysResponse SetTimingsResponse User Vm VmFate VmSpec WatchVmsResponse WhoAmIResponse
 }
 

@@ -11,8 +11,8 @@ use futures::{FutureExt, StreamExt};
 use plasmavmc_kvm::channel::Watched;
 use plasmavmc_proto::api::{
     CheckGuestRequest, DescribeGuestRequest, ExecInGuestRequest, ExecInGuestResponse, GuestHealth, GuestInfo,
-    ReadGuestFileRequest, ReadGuestFileResponse, RepairGuestRequest, RepairGuestResponse, WriteGuestFileRequest,
-    WriteGuestFileResponse,
+    HostPackage, PackageRequest, ReadGuestFileRequest, ReadGuestFileResponse, RepairGuestRequest, RepairGuestResponse,
+    SendPackageRequest, WriteGuestFileRequest, WriteGuestFileResponse,
 };
 use plasmavmc_proto::api::{
     ConnectRequest, ConsoleInput, ConsoleOutput, CreateImageRequest, DeleteVolumeRequest, DeleteVolumeResponse,
@@ -33,7 +33,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::backend::Backend;
 use super::error::ApiError;
-use super::{Member, authority, connect, guest, images, telemetry, volumes};
+use super::{Member, authority, connect, guest, images, telemetry, upgrade, volumes};
 use crate::host_agent::migration;
 use crate::host_agent::{Attached, ConsoleError, Keyboard};
 use crate::peers::ask;
@@ -400,6 +400,21 @@ impl Node for NodeService {
 
     async fn authority(&self, request: Request<AuthorityRequest>) -> Result<Response<AuthorityResponse>, Status> {
         Ok(Response::new(authority::answer(&self.place, request.get_ref()).await?))
+    }
+
+    async fn send_package(
+        &self,
+        request: Request<Streaming<SendPackageRequest>>,
+    ) -> Result<Response<HostPackage>, Status> {
+        upgrade::receive_here(&self.place, request.into_inner()).await
+    }
+
+    async fn install_package(&self, request: Request<PackageRequest>) -> Result<Response<HostPackage>, Status> {
+        upgrade::answer(self.place.packages.install(&request.get_ref().sha256).await)
+    }
+
+    async fn get_package(&self, request: Request<PackageRequest>) -> Result<Response<HostPackage>, Status> {
+        upgrade::answer(self.place.packages.get(&request.get_ref().sha256).await)
     }
 
     async fn pull_image(&self, request: Request<PullImageRequest>) -> Result<Response<Operation>, Status> {

@@ -10,6 +10,7 @@
 //!   show        what clients see of VMs, hosts and operations
 //!   history     what changed between two revisions, for streams that resume
 //!   vms, operations, hosts, networks, images, volumes, users, events, console, connect    the services, call by call
+//!   upgrade     passes a package on to the host that is to install it
 //!   environments    objects that are declared together: the plan, and how it is carried out
 //!   authority   takes a new key of the cluster
 //!   guest       what happens inside of guests, through their agents
@@ -39,6 +40,7 @@ pub(crate) mod requests;
 mod seen;
 mod show;
 pub(crate) mod telemetry;
+mod upgrade;
 mod users;
 pub(crate) mod vms;
 mod volumes;
@@ -75,6 +77,7 @@ pub struct Member {
     pub volumes: Option<PoolVolumes>,
     /// `None` on a witness.
     pub keepers: Option<crate::host_agent::Keepers>,
+    pub packages: crate::package::Packages,
     pub commits: Arc<CommitLatency>,
     /// The keys of the cluster.
     pub keys: Arc<Keyring>,

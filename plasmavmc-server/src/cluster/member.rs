@@ -41,6 +41,7 @@ use crate::api::{ApiError, Backend, Member, NodeService, environments, exposed};
 use crate::config::{Config, PoolKind};
 use crate::control::{Controller, Others};
 use crate::host_agent::{AgentConfig, AgentParts, CapacityRule, HostAgent, Pool};
+use crate::package::Packages;
 use crate::store::{Cache, CommitLatency, KeepsNewer, TimedKv};
 
 /// The most connections of other servers. Each server has a few, and one for every connection to a guest that it
@@ -175,18 +176,7 @@ impl Starter {
         let cache = Cache::start(Arc::clone(&joined.kv), stop_cache.clone());
         joined.kv = Arc::new(KeepsNewer::new(joined.kv, cache.clone()));
         let stop_controller = CancellationToken::new();
-        let controller = Controller::start(
-            Arc::clone(&joined.kv),
-            cache.clone(),
-            joined.leadership.clone(),
-            Others {
-                own: self.identity.host_id,
-                members: Arc::new(Peers {
-                    node: joined.node.clone(),
-                }),
-            },
-            stop_controller.clone(),
-        );
+        let controller = self.controller(&joined, &cache, stop_controller.clone());
         let agent = match self.agent(&joined, &cache).await {
             Ok(agent) => agent,
             Err(error) => {
@@ -215,6 +205,7 @@ impl Starter {
             keepers: agent.as_ref().map(HostAgent::keepers),
             consoles: agent.as_ref().map(HostAgent::consoles).unwrap_or_default(),
             installer: agent.as_ref().map(HostAgent::installer).unwrap_or_default(),
+            packages: self.packages(),
             commits: joined.commits,
             keys,
             tls,
@@ -243,6 +234,26 @@ impl Starter {
 }
 
 impl Starter {
+    fn controller(&self, joined: &Joined, cache: &Cache, stop: CancellationToken) -> Controller {
+        let node = joined.node.clone();
+        let others = Others {
+            own: self.identity.host_id,
+            members: Arc::new(Peers { node }),
+        };
+        Controller::start(
+            Arc::clone(&joined.kv),
+            cache.clone(),
+            joined.leadership.clone(),
+            others,
+            stop,
+        )
+    }
+
+    fn packages(&self) -> Packages {
+        let is_forbidden = self.config.server.no_remote_upgrade;
+        Packages::new(&self.config.directories.state, self.kvm.clone(), is_forbidden)
+    }
+
     async fn agent(&self, joined: &Joined, cache: &Cache) -> Result<Option<HostAgent>, MemberError> {
         let Some(kvm) = &self.kvm else {
             return Ok(None);

@@ -97,6 +97,7 @@ fn of_view(view: &ClusterView, heard: &Heard) -> ClusterStatus {
             .flat_map(|heartbeat| &heartbeat.value.facts.warnings);
         warnings.extend(facts.map(|warning| format!("host {name}: {warning}")));
     }
+    warnings.extend(mixed_versions(view));
     let vms: Vec<_> = view.vms.iter().filter(|(_, vm)| vm.record.is_some()).collect();
     let shown = vms.iter().map(|(id, _)| visible::vm(view, heard, **id).state);
     ClusterStatus {
@@ -109,6 +110,22 @@ fn of_view(view: &ClusterView, heard: &Heard) -> ClusterStatus {
         warnings,
         ..ClusterStatus::default()
     }
+}
+
+fn mixed_versions(view: &ClusterView) -> Option<String> {
+    let versions =
+        known_hosts(view).filter_map(|(id, host)| Some((*id, &host.heartbeat.as_ref()?.value.facts.version)));
+    let versions: Vec<_> = versions.collect();
+    let each = versions
+        .iter()
+        .map(|(id, version)| format!("{} has {version}", view.host_name(*id)));
+    let differ = versions.windows(2).any(|pair| pair[0].1 != pair[1].1);
+    differ.then(|| {
+        format!(
+            "the hosts have different versions: {}",
+            each.collect::<Vec<_>>().join(", ")
+        )
+    })
 }
 
 /// What a failure would cost.

@@ -85,6 +85,9 @@ pub struct ServerSettings {
     /// lose one and go on. It needs no QEMU: --join INVITATION --witness
     #[arg(long, conflicts_with = "init")]
     pub witness: bool,
+    /// Refuse `plasmavmc cluster upgrade`. With it, the admins of the cluster can run any program as root on this host
+    #[arg(long)]
+    pub no_remote_upgrade: bool,
 }
 
 #[derive(Debug, clap::Args)]

@@ -135,6 +135,11 @@ const TABLE: &[(&str, Needs, &[&str])] = &[
     ("plasmavmc.ClusterService", OPERATOR, &["SetSshKeys"]),
     // The new host shows a token instead.
     ("plasmavmc.ClusterService", NOTHING, &["Admit"]),
+    (
+        "plasmavmc.UpgradeService",
+        ADMIN,
+        &["SendPackage", "InstallPackage", "GetPackage"],
+    ),
     ("plasmavmc.UserService", VIEWER, &["WhoAmI"]),
     (
         "plasmavmc.UserService",

@@ -16,6 +16,7 @@ use plasmavmc_proto::api::host_service_server::HostServiceServer;
 use plasmavmc_proto::api::image_service_server::ImageServiceServer;
 use plasmavmc_proto::api::network_service_server::NetworkServiceServer;
 use plasmavmc_proto::api::operation_service_server::OperationServiceServer;
+use plasmavmc_proto::api::upgrade_service_server::UpgradeServiceServer;
 use plasmavmc_proto::api::user_service_server::UserServiceServer;
 use plasmavmc_proto::api::vm_service_server::VmServiceServer;
 use plasmavmc_proto::api::volume_service_server::VolumeServiceServer;
@@ -57,7 +58,7 @@ pub struct ClientPort {
 /// This service also answers outside of a cluster.
 const CLUSTER: &str = <ClusterServiceServer<ClusterService> as NamedService>::NAME;
 
-const NAMES: [&str; 12] = [
+const NAMES: [&str; 13] = [
     <VmServiceServer<Api> as NamedService>::NAME,
     <GuestServiceServer<Api> as NamedService>::NAME,
     <HostServiceServer<Api> as NamedService>::NAME,
@@ -68,6 +69,7 @@ const NAMES: [&str; 12] = [
     <EventServiceServer<Api> as NamedService>::NAME,
     <EnvironmentServiceServer<Api> as NamedService>::NAME,
     <UserServiceServer<Api> as NamedService>::NAME,
+    <UpgradeServiceServer<Api> as NamedService>::NAME,
     CLUSTER,
     "chainfire.Kv",
 ];
@@ -108,6 +110,7 @@ impl ClientPort {
         let routes = api::add_volume_service(routes, service.clone(), LARGEST_REQUEST);
         let routes = api::add_operation_service(routes, service.clone(), LARGEST_REQUEST);
         let routes = api::add_user_service(routes, service.clone(), LARGEST_REQUEST);
+        let routes = api::add_upgrade_service(routes, service.clone(), LARGEST_REQUEST);
         let routes = api::add_environment_service(routes, service.clone(), LARGEST_ENVIRONMENT);
         let routes = api::add_event_service(routes, service, LARGEST_REQUEST);
         let routes = api::add_cluster_service(routes, Arc::new(cluster), LARGEST_REQUEST)

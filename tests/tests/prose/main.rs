@@ -1,6 +1,8 @@
 //! Follows the documentation like a new user: runs the commands of README and runbooks as printed, on hosts without our
 //! software.
 
+mod upgrade;
+
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -272,11 +274,10 @@ fn here(script: &str) -> Block {
     }
 }
 
-/// Types a runbook on three hosts that have the package and the micro guest. Returns them, and the name of the package.
-fn typed_on_three_hosts(runbook: &str) -> Result<(Home, String)> {
+/// Three hosts that have the files of the package and of the micro guest.
+fn three_hosts(package: &Path) -> Result<Home> {
     let home = Home::build(3)?;
-    let package = packed("deb")?;
-    home.bring(&package, &name_of(&package)?)?;
+    home.bring(package, &name_of(package)?)?;
     let guests = built()?.parent().context("no target directory")?.join("guests/micro");
     for file in ["kernel", "initrd", "cmdline"] {
         home.bring(&guests.join(file), &format!("guest-{file}"))?;
@@ -290,6 +291,13 @@ fn typed_on_three_hosts(runbook: &str) -> Result<(Home, String)> {
         );
         home.quietly(host, &prepare)?;
     }
+    Ok(home)
+}
+
+/// Types a runbook on such hosts. Returns them, and the name of the package.
+fn typed_on_three_hosts(runbook: &str) -> Result<(Home, String)> {
+    let package = packed("deb")?;
+    let home = three_hosts(&package)?;
     for block in commands(runbook)? {
         let first_line = block.script.lines().next().unwrap_or_default();
         match first_line

@@ -1,0 +1,123 @@
+//! Runs dpkg and apt-get.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use tokio::process::Command;
+use tokio::time::timeout;
+
+use super::PackageError;
+
+pub const NAME: &str = "plasmavmc";
+const ENDS_WITHIN: Duration = Duration::from_secs(120);
+/// It asks nothing, keeps the settings of the host, removes nothing, and waits for other users of apt.
+const INSTALL: [&str; 9] = [
+    "install",
+    "--yes",
+    "--reinstall",
+    "--no-remove",
+    "--no-install-recommends",
+    "-o",
+    "Dpkg::Options::=--force-confold",
+    "-o",
+    "DPkg::Lock::Timeout=300",
+];
+const SHOWN_LINES: usize = 4;
+
+#[derive(Debug)]
+pub struct Installed {
+    pub version: String,
+    pub is_configured: bool,
+}
+
+/// Without the variables of this server, and without restarts of other services.
+fn command(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    command.env_clear().envs([
+        ("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"),
+        ("DEBIAN_FRONTEND", "noninteractive"),
+        ("NEEDRESTART_SUSPEND", "1"),
+    ]);
+    command
+}
+
+/// Returns what it prints. `what` says what its failure means.
+async fn run(what: &'static str, command: &mut Command) -> Result<String, PackageError> {
+    let failed = |said| PackageError::Program { what, said };
+    let output = timeout(ENDS_WITHIN, command.stdin(Stdio::null()).kill_on_drop(true).output()).await;
+    let output = output.unwrap_or_else(|elapsed| Err(elapsed.into()));
+    let output = output.map_err(|error| failed(error.to_string()))?;
+    match output.status.success() {
+        true => Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned()),
+        false => Err(failed(last_lines(&[output.stdout, output.stderr].concat()))),
+    }
+}
+
+/// The end of an output, in one line.
+pub fn last_lines(output: &[u8]) -> String {
+    let output = String::from_utf8_lossy(output);
+    let lines: Vec<&str> = output.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+    lines[lines.len().saturating_sub(SHOWN_LINES)..].join(" ")
+}
+
+pub async fn installed() -> Result<Installed, PackageError> {
+    let mut query = command("dpkg-query");
+    query.args(["--show", "--showformat=${Version} ${db:Status-Status}", NAME]);
+    let said = run("dpkg does not know it", &mut query).await.unwrap_or_default();
+    let (version, status) = said.split_once(' ').ok_or(PackageError::NotPackaged)?;
+    Ok(Installed {
+        version: version.to_owned(),
+        is_configured: status == "installed",
+    })
+}
+
+pub async fn field(package: &Path, name: &str) -> Result<String, PackageError> {
+    run(
+        "the file is no Debian package",
+        command("dpkg-deb").arg("--field").arg(package).arg(name),
+    )
+    .await
+}
+
+/// Also if that cannot be told.
+pub async fn is_older(version: &str, than: &str) -> bool {
+    let mut compare = command("dpkg");
+    run("it is older", compare.args(["--compare-versions", version, "ge", than]))
+        .await
+        .is_err()
+}
+
+pub async fn simulate_install(package: &Path) -> Result<(), PackageError> {
+    let mut install = command("apt-get");
+    install.arg("--simulate").args(INSTALL).arg(package);
+    run("it could not install the package", &mut install).await.map(drop)
+}
+
+pub async fn unpack(package: &Path, directory: &Path) -> Result<(), PackageError> {
+    let mut extract = command("dpkg-deb");
+    extract.arg("--extract").args([package, directory]);
+    run("the package is damaged, or there is no room to unpack it", &mut extract)
+        .await
+        .map(drop)
+}
+
+/// Whether a server runs on this system, and understands the settings of this host.
+pub async fn try_server(program: &Path) -> Result<(), PackageError> {
+    let settings = std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("PLASMAVMC_"));
+    let mut server = command(program);
+    server.envs(settings).arg("--check-config");
+    run("the new server would not start there", &mut server).await.map(drop)
+}
+
+/// The process outlives this server, and holds the lock until it has written its exit status.
+pub fn begin_install(package: &Path, lock: File, log: File, exit_status: &Path) -> io::Result<()> {
+    let mut shell = command("sh");
+    shell.args(["-c", r#"apt-get "$@" </dev/null 2>&1; echo $? >"$0""#]);
+    shell.arg(exit_status).args(INSTALL).arg(package);
+    shell.stdin(lock).stdout(log).stderr(Stdio::null()).process_group(0);
+    shell.spawn().map(drop)
+}

@@ -1,0 +1,168 @@
+//! Three hosts get new packages while their guests count.
+
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use plasmavmc_tests::prose::{Home, NAMES};
+
+use super::{commands, here, name_of, packed, three_hosts, until_done};
+
+/// Names the package of an earlier build. The cluster then begins with it, and gets this build by hand first.
+const EARLIER_ENV: &str = "PLASMAVMC_EARLIER_PACKAGE";
+/// Makes a package with other programs that do the same. It cannot be installed on a host that has `/refuse`.
+const REPACK: &str = r#"
+dpkg-deb --raw-extract "$1" tree
+for program in server guard; do echo "$2" >>tree/usr/bin/plasmavmc-$program; done
+sed -i "s/^Version: .*/Version: $2/" tree/DEBIAN/control
+printf '#!/bin/sh\ntest ! -e /refuse\n' | install -m 755 /dev/stdin tree/DEBIAN/preinst
+dpkg-deb -Znone --build tree "plasmavmc_$2_amd64.deb"
+rm -r tree/usr tree/lib tree/etc tree/DEBIAN/conffiles
+sed -i 's/^Version: .*/Version: 0.0.1/' tree/DEBIAN/control
+dpkg-deb --build tree older.deb
+sed -i 's/^Package: .*/Package: other/' tree/DEBIAN/control
+dpkg-deb --build tree other.deb
+rm -r tree"#;
+const CREATE: &str = "plasmavmc vm create on-$host --vcpus 1 --memory 128M --disk pool=default,size=16M --copies 2 \
+    --prefer-host $host --wait=agent --kernel /srv/guest-kernel --initrd /srv/guest-initrd \
+    --cmdline \"$(</srv/guest-cmdline)\"";
+/// The count is only in the guest's memory.
+const COUNTS: &str = "(while :; do echo $((n += 1)) >/next; mv /next /count; usleep 100000; done) >/dev/null 2>&1 &";
+
+#[test]
+fn all_hosts_are_upgraded_and_no_guest_restarts() -> Result<()> {
+    let package = packed("deb")?;
+    let home = three_hosts(&package)?;
+    let earlier = std::env::var(EARLIER_ENV).ok();
+    let this = format!("./{}", name_of(&package)?);
+    if let Some(earlier) = &earlier {
+        home.bring(Path::new(earlier), "earlier.deb")?;
+    }
+    form(&home, if earlier.is_some() { "./earlier.deb" } else { &this })?;
+    let qemus = || [0, 1, 2].map(|host| home.qemus(host));
+    let (processes, mut counts) = (qemus(), counted(&home, [0; 3])?);
+    for host in (0..3).filter(|_| earlier.is_some()) {
+        home.quietly(
+            host,
+            &format!("cd /root; apt-get install --yes --reinstall --no-install-recommends {this}"),
+        )?;
+        until_protected(&home, host)?;
+        counts = counted(&home, counts)?;
+    }
+
+    repack(&home, &package, "0.1.1")?;
+    for (file, why) in [
+        ("older.deb", "0.0.1 is older"),
+        ("other.deb", "not plasmavmc"),
+        ("guest-cmdline", "no Debian package"),
+    ] {
+        refused(&home, file, why)?;
+    }
+    home.quietly(
+        0,
+        "cd /root; if plasmavmc cluster upgrade plasmavmc_0.1.1_amd64.deb </dev/null; then false; fi",
+    )?;
+    // With the server that the command talks to.
+    home.quietly(0, "echo nonsense >>/etc/plasmavmc/server.toml")?;
+    refused(
+        &home,
+        "plasmavmc_0.1.1_amd64.deb",
+        "host alpha: the new server would not start",
+    )?;
+    home.quietly(0, "sed -i '$d' /etc/plasmavmc/server.toml")?;
+    home.quietly(1, "touch /refuse")?;
+    refused(
+        &home,
+        "plasmavmc_0.1.1_amd64.deb --host beta",
+        "stops at host beta: apt-get has failed",
+    )?;
+    home.quietly(1, "rm /refuse")?;
+    have(&home, ["0.1.0"; 3])?;
+
+    for block in commands("runbooks/upgrade.md")? {
+        home.type_in(&block)?;
+    }
+    have(&home, ["0.1.1"; 3])?;
+    counts = counted(&home, counts)?;
+    ensure!(qemus() == processes, "{processes:?} ran before, now {:?}", qemus());
+
+    repack(&home, &package, "0.1.2")?;
+    let said = home.type_in(&here(
+        "plasmavmc cluster upgrade plasmavmc_0.1.2_amd64.deb --host beta --drain --yes",
+    ))?;
+    ensure!(
+        said.contains("on-beta: it runs on beta") && qemus()[1] != processes[1],
+        "{said}"
+    );
+    have(&home, ["0.1.1", "0.1.2", "0.1.1"])?;
+    counted(&home, counts).map(drop)
+}
+
+/// Forms a cluster with one guest on each host.
+fn form(home: &Home, package: &str) -> Result<()> {
+    let listens = until_done("true </dev/tcp/127.0.0.1/50051");
+    for host in 0..3 {
+        let enters = match host {
+            0 => "plasmavmc cluster init; plasmavmc cluster token --uses 2 --quiet >clipboard",
+            _ => "plasmavmc cluster join $(<clipboard)",
+        };
+        let installs = format!("apt-get install --yes --no-install-recommends {package}");
+        home.quietly(
+            host,
+            &format!("cd /root; cp guest-* /srv; {installs}; {listens}; {enters}"),
+        )?;
+    }
+    home.quietly(0, &until_done("plasmavmc cluster status | grep \"3 of 3 alive\""))?;
+    for host in NAMES {
+        let counts = format!("plasmavmc guest exec on-$host -- sh -c '{COUNTS}'");
+        home.type_in(&here(&format!("host={host}; {CREATE}; {counts}")))?;
+    }
+    until_protected(home, 0)
+}
+
+fn until_protected(home: &Home, host: usize) -> Result<()> {
+    home.quietly(
+        host,
+        &until_done("plasmavmc cluster status | grep \"any one host may die: yes\""),
+    )
+}
+
+/// Waits until each guest has counted on. One that was restarted does not count any more.
+fn counted(home: &Home, mut counts: [u64; 3]) -> Result<[u64; 3]> {
+    for (host, count) in NAMES.iter().zip(&mut counts) {
+        let read = format!("plasmavmc guest exec on-{host} -- cat /count");
+        home.quietly(0, &until_done(&format!("[[ $({read}) -gt {count} ]]")))?;
+        *count = home.type_in(&here(&read))?.trim().parse()?;
+    }
+    Ok(counts)
+}
+
+/// Puts the packages into the home directory of the first host.
+fn repack(home: &Home, package: &Path, version: &str) -> Result<()> {
+    let directory = home.lab().directory();
+    let mut shell = Command::new("sh");
+    shell.args(["-ec", REPACK, "repack"]).arg(package).arg(version);
+    let output = shell.current_dir(directory).output()?;
+    ensure!(output.status.success(), "{output:?}");
+    home.quietly(0, &format!("ln -sf '{}'/*.deb /root", directory.display()))
+}
+
+fn refused(home: &Home, arguments: &str, why: &str) -> Result<()> {
+    let said = home.type_in(&here(&format!(
+        "if plasmavmc cluster upgrade {arguments} --yes; then false; fi"
+    )))?;
+    ensure!(said.contains(why), "{said}");
+    Ok(())
+}
+
+/// Checks the versions that dpkg knows, and that no server or guard runs a file that was replaced.
+fn have(home: &Home, versions: [&str; 3]) -> Result<()> {
+    for (host, version) in versions.into_iter().enumerate() {
+        let script = format!(
+            "dpkg-query --show plasmavmc | grep -F {version}
+             for name in plasmavmc-serve plasmavmc-guard; do test -e \"$(readlink /proc/$(pgrep -ox $name)/exe)\"; done"
+        );
+        home.quietly(host, &script).context(NAMES[host])?;
+    }
+    Ok(())
+}
