@@ -212,11 +212,12 @@ mod tests {
     use crate::serve::ports;
 
     /// Changes that are about the whole cluster.
-    const WHOLE: [&str; 7] = [
+    const WHOLE: [&str; 8] = [
         "Init",
         "Join",
         "CreateToken",
         "SetTimings",
+        "SetBalancing",
         "SetSshKeys",
         "Backup",
         "RotateAuthority",
