@@ -104,7 +104,7 @@ leased_on() {
     until_whole "$1"
     for other in $(others "$1"); do
         host=$(host_of "$other")
-        call "$1" HostService/DrainHost "{\"id\":\"$host\"}" >/dev/null
+        call "$1" HostService/DrainHost "{\"id\":\"$host\",\"migrations\":0}" >/dev/null
         echo "$host" >>"$KEPT/drained"
     done
     id=$(create "$1" "{\"name\":\"$2\",\"vcpus\":1,\"memory_mb\":64,\"agent\":\"AGENT_POLICY_NONE\",\"wait\":true}")

@@ -195,7 +195,7 @@ fn three_commands_lead_from_the_package_to_the_prompt_of_a_debian_guest() -> Res
     home.lab().run_made(|| a_newcomer_logs_in(&home))?;
     let doubles = sampler.doubles();
     ensure!(doubles.is_empty(), "VMs ran twice: {doubles:?}");
-    ensure!(sampler.looks() > 0, "nobody looked");
+    ensure!(sampler.first_starts().len() == 1, "the sampler has not seen the VM");
     Ok(())
 }
 

@@ -47,7 +47,10 @@ pub fn run(options: &Failpoints) -> Result<u32> {
     });
     let doubles = sampler.doubles();
     ensure!(doubles.is_empty(), "VMs ran twice: {doubles:?}; {outcome:?}");
-    ensure!(sampler.looks() > 0, "nobody looked");
+    ensure!(
+        !sampler.first_starts().is_empty(),
+        "the sampler has seen no VM; {outcome:?}"
+    );
     outcome?;
     Ok(u32::try_from(places.len())?)
 }

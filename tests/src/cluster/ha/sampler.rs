@@ -168,10 +168,10 @@ fn vm_of(pid: u32, below: &std::path::Path) -> Option<String> {
         return None;
     }
     let directory = std::fs::read_link(format!("/proc/{pid}/cwd")).ok()?;
-    // The directory as the host sees it, which may be another mount; its last component is the VM.
-    let is_in_a_lab = below.parent().is_some_and(|labs| directory.starts_with(labs));
-    // Another lab may migrate a VM, which then has two processes.
-    let is_ours = directory.starts_with(below) || !is_in_a_lab && directory.parent()?.ends_with("vms");
+    // VMs of other tests do not count: they may migrate, and then have two processes. A host with a root file system of
+    // its own sees other paths, but has mounted it from this lab.
+    let mounts = std::fs::read_to_string(format!("/proc/{pid}/mountinfo")).ok()?;
+    let is_ours = directory.starts_with(below) || mounts.contains(&format!("{}/", below.display()));
     let vm = directory.file_name()?.to_str()?.to_owned();
     is_ours.then_some(vm)
 }
