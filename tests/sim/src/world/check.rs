@@ -340,7 +340,9 @@ impl World {
             .get(&vm)
             .and_then(|vm| vm.placement.as_ref())
             .map(|placement| placement.value);
-        if !placement.is_some_and(|at| at.host == host && at.incarnation == qemu.incarnation) {
+        // An order that is seconds late may reach the guard after a migration. That guest still executes nothing.
+        let has_left = qemu.run == Run::Sent;
+        if !has_left && !placement.is_some_and(|at| at.host == host && at.incarnation == qemu.incarnation) {
             let name = self.sites[site].name.clone();
             self.violated("thaw without proof", format!("{vm} on {name} is placed {placement:?}"));
         }
