@@ -48,6 +48,14 @@ impl Space {
     }
 }
 
+/// Why a pool cannot take a copy that will grow by this many bytes. Completes a sentence that begins with the pool.
+pub fn refuse_copy(space: Space, missing_bytes: u64) -> Option<String> {
+    let needed = missing_bytes.saturating_add(space.enough_bytes());
+    let (free_mb, needed_mb) = (space.free_bytes / MIB, needed.div_ceil(MIB));
+    (space.free_bytes < needed)
+        .then(|| format!("has too little space: {free_mb} MiB are free, {needed_mb} MiB are needed"))
+}
+
 /// Completes a sentence that begins with the pool.
 impl std::fmt::Display for Space {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

@@ -23,7 +23,7 @@ use super::storage::{ANSWERS_WITHIN, Place};
 /// A guest on a fast disk writes one gibibyte in this time, which is the space that pools keep free.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Unit of a file's block count, whatever the block size of the file system is.
-const BLOCK_BYTES: u64 = 512;
+pub(super) const BLOCK_BYTES: u64 = 512;
 
 /// Sends changes to `told` until `stop` is cancelled.
 pub async fn follow(provisioner: Arc<Provisioner>, told: watch::Sender<Pools>, stop: CancellationToken) {

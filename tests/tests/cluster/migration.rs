@@ -256,8 +256,8 @@ fn a_vm_stays_if_its_disk_does_not_fit_at_the_destination() {
         let data = vec![1; DATA_MB << 20];
         File::options().write(true).open(&files(0)?[0])?.write_all(&data)?;
         std::fs::write(cluster.own_pool(1).join("ballast"), &data)?;
-        typed(cluster, "vm migrate large h2", false, "space").await?;
-        until("the half copy to be deleted", SETTLES, async || {
+        typed(cluster, "vm migrate large h2", false, "too little space").await?;
+        until("the empty copy to be deleted", SETTLES, async || {
             ensure!(files(1)?.is_empty());
             Ok(())
         })

@@ -7,12 +7,15 @@
 //! ```
 //! Must never: touch files that another host uses under the same path.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use plasmavmc_core::room;
 use plasmavmc_kvm::argv::Placed;
 use plasmavmc_kvm::copies::ReplicaName;
 use plasmavmc_proto::node::OpenReplicaResponse;
@@ -24,6 +27,7 @@ use super::{KeeperError, Open, Parts, on_disk};
 use crate::host_agent::identity::{PoolError, replace_synced};
 use crate::host_agent::images::CopyError;
 use crate::host_agent::prepare::StartError;
+use crate::host_agent::room::BLOCK_BYTES;
 use crate::host_agent::storage;
 
 const ID: &str = "id";
@@ -42,6 +46,7 @@ struct Identity {
 #[derive(Debug, Clone)]
 pub(super) struct Files {
     parts: Arc<Parts>,
+    vm: VmId,
     spec: VmSpec,
     placed: Placed,
     paths: Vec<PathBuf>,
@@ -79,6 +84,7 @@ impl Files {
                 },
                 notes: pools.mounted(pool)?.join(format!(".copy.{vm}")),
                 pool: pool.clone(),
+                vm,
                 spec,
                 parts,
             })
@@ -184,8 +190,47 @@ impl Files {
         self.forget_name().await
     }
 
+    /// The space that the file of each disk takes.
+    pub async fn taken_bytes(&self) -> Result<BTreeMap<String, u64>, KeeperError> {
+        self.on_disk(|files| {
+            let mut taken = BTreeMap::new();
+            for disk in files.spec.written_disks() {
+                let Some(volume) = disk.own_volume() else { continue };
+                let pool = files.parts.provisioner.pools().mounted(&volume.pool)?;
+                let blocks = fs::metadata(pool.join(volume.file_name(files.vm)))?.blocks();
+                taken.insert(disk.name.to_string(), blocks * BLOCK_BYTES);
+            }
+            Ok(taken)
+        })
+        .await
+    }
+
+    /// Fails if a pool would be nearly full once the files here have all that those of the VM's host have.
+    async fn check_room(&self, request: &Open) -> Result<(), KeeperError> {
+        let provisioner = &self.parts.provisioner;
+        let taken = self.taken_bytes().await?;
+        let mut missing = BTreeMap::<PoolName, u64>::new();
+        for disk in request.disks(&self.spec) {
+            let [here, there] =
+                [&taken, &request.taken_bytes].map(|all| all.get(disk.name.as_str()).map_or(0, |it| *it));
+            // A file that uses its full size already usually does not grow.
+            if let Some(volume) = disk.own_volume().filter(|_| here >> 20 < disk.size_mb) {
+                *missing.entry(volume.pool).or_default() += there.saturating_sub(here);
+            }
+        }
+        for (pool, place) in provisioner.pools().places() {
+            let Some(missing) = missing.get(pool) else { continue };
+            let space = provisioner.storage.space(&place).await.map_err(StartError::from)?;
+            if let Some(why) = space.and_then(|space| room::refuse_copy(space, *missing)) {
+                return Err(KeeperError::NoRoom(pool.clone(), why));
+            }
+        }
+        Ok(())
+    }
+
     /// Opens the files at this address of the host, and answers the request.
     pub async fn open(&self, request: &Open, name: &ReplicaName, address: IpAddr) -> Result<(), KeeperError> {
+        self.check_room(request).await?;
         let user = self.parts.user();
         let daemon = StorageDaemon {
             user,

@@ -20,6 +20,7 @@ use plasmavmc_storage::replica::{Digests, digests};
 use plasmavmc_types::{Address, CopiesEpoch, Copy, HostId, ShortName, VmId, VmSpec};
 use tokio::time::timeout;
 
+use super::files::Files;
 use super::{KeeperError, Parts};
 use crate::peers;
 
@@ -49,7 +50,7 @@ pub(super) struct Fill {
     parts: Arc<Parts>,
     copies: Copies,
     vm: VmId,
-    disks: Vec<(ShortName, u64)>,
+    spec: VmSpec,
     address: Address,
     copy: Copy,
     pub name: ReplicaName,
@@ -107,15 +108,16 @@ impl Fill {
             parts: Arc::clone(parts),
             copies: copies.clone(),
             vm: known.vm,
-            disks: spec
-                .written_disks()
-                .map(|disk| (disk.name.clone(), disk.size_mb))
-                .collect(),
+            spec: spec.clone(),
             address: address_of(known.view, to)?.clone(),
             copy,
             name,
             revision,
         })
+    }
+
+    fn disks(&self) -> impl Iterator<Item = &ShortName> + Send {
+        self.spec.written_disks().map(|disk| &disk.name)
     }
 
     /// Connects QEMU to a replica whose content is known.
@@ -147,7 +149,7 @@ impl Fill {
 
     async fn compare_and_attach(&self) -> Result<(), KeeperError> {
         let (own, (replica, mut theirs)) = tokio::try_join!(self.read_own(), self.open(true))?;
-        for ((disk, _), own) in self.disks.iter().zip(own) {
+        for (disk, own) in self.disks().zip(own) {
             let theirs = Digests {
                 size_bytes: own.size_bytes,
                 parts: theirs.remove(disk.as_str()).unwrap_or_default(),
@@ -163,7 +165,7 @@ impl Fill {
     async fn read_own(&self) -> Result<Vec<Digests>, KeeperError> {
         self.copies.offer_content().await?;
         let mut all = Vec::new();
-        for (disk, _) in &self.disks {
+        for disk in self.disks() {
             let content = self.copies.content().map_err(io::Error::other)?;
             all.push(digests(content, disk.as_str()).await?);
         }
@@ -174,21 +176,20 @@ impl Fill {
     /// Asks the other host to open its files.
     async fn open(&self, compare: bool) -> Result<(Replica, Parted), KeeperError> {
         let key = ReplicaKey::generate();
+        let files = Files::find(&self.parts, self.vm, self.spec.clone()).await?;
+        let disks = self.spec.written_disks();
         let request = OpenReplicaRequest {
             vm: self.vm.to_string(),
             export: self.copy.export.get(),
             revision: self.revision,
             compare,
             key: key.0.to_vec(),
-            sizes_mb: self
-                .disks
-                .iter()
-                .map(|(disk, size_mb)| (disk.to_string(), *size_mb))
-                .collect(),
+            sizes_mb: disks.map(|disk| (disk.name.to_string(), disk.size_mb)).collect(),
+            taken_bytes: files.taken_bytes().await?,
         };
+        let size_mb: u64 = request.sizes_mb.values().sum();
         let call = |mut server: peers::Server| async move { server.open_replica(request).await };
         let mut answers = peers::ask(&self.parts.tls, &self.address, ANSWERS_WITHIN, call).await?;
-        let size_mb: u64 = self.disks.iter().map(|(_, size_mb)| size_mb).sum();
         let within = OPENS_WITHIN + Duration::from_secs(size_mb / SLOWEST_MB);
         let mut parted = Parted::new();
         let addresses = loop {
@@ -202,8 +203,8 @@ impl Fill {
                 .or_default()
                 .extend(answer.digests.as_chunks().0);
         };
-        let disks = self.disks.iter();
-        let disks = disks.filter_map(|(disk, _)| Some((disk.clone(), addresses.get(disk.as_str())?.parse().ok()?)));
+        let disks = self.disks();
+        let disks = disks.filter_map(|disk| Some((disk.clone(), addresses.get(disk.as_str())?.parse().ok()?)));
         let (name, disks) = (self.name.clone(), disks.collect());
         Ok((Replica { name, disks, key }, parted))
     }

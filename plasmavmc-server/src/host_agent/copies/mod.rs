@@ -28,6 +28,7 @@ use std::time::Duration;
 use chainfire::kv::Kv;
 use parking_lot::Mutex;
 use plasmavmc_core::copies::{Known, record};
+use plasmavmc_core::room::{self, Pools, Room};
 use plasmavmc_core::session::Rights;
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::ClusterView;
@@ -80,6 +81,8 @@ enum KeeperError {
     SamePool(PoolName),
     #[error("pool {0} was restored from a backup, or replaced: its copies are given up first")]
     Restored(PoolName),
+    #[error("pool {0} {1}")]
+    NoRoom(PoolName, String),
     #[error("its QEMU was not started for a replica: restart the VM once")]
     NeedsRestart,
     #[error("{0}")]
@@ -144,6 +147,7 @@ struct Open {
     compare: bool,
     key: ReplicaKey,
     sizes_mb: BTreeMap<String, u64>,
+    taken_bytes: BTreeMap<String, u64>,
     answers: mpsc::Sender<Result<OpenReplicaResponse, Status>>,
 }
 
@@ -224,6 +228,26 @@ impl Keepers {
         self.spawn(async move {
             let is_needed = |vm| keepers.parts.cache.read(|view| keepers.is_needed(view, vm));
             if let Err(error) = files::close_all(&keepers.parts, |vm| !is_needed(vm)).await {
+                tracing::warn!(error = %chain(&error), "the program of a replica stays");
+            }
+        });
+    }
+
+    /// Ends the programs of replicas that would grow in a pool that is nearly full. Their guests go on without them.
+    /// Otherwise they would fill the disk of the store, and this host could not even learn that it may delete them.
+    pub fn note_room(&self, pools: &Pools) {
+        let vms: Vec<VmId> = self.handles.lock().keys().copied().collect();
+        let is_short = |vm: &VmId| {
+            let spec = self.parts.cache.read(|view| Known::of(view, *vm)?.spec().cloned());
+            spec.is_some_and(|spec| matches!(room::of_vm(*vm, &spec, pools, false), Room::Short(_)))
+        };
+        let short: Vec<VmId> = vms.into_iter().filter(is_short).collect();
+        if short.is_empty() {
+            return;
+        }
+        let parts = Arc::clone(&self.parts);
+        self.spawn(async move {
+            if let Err(error) = files::close_all(&parts, |vm| short.contains(&vm)).await {
                 tracing::warn!(error = %chain(&error), "the program of a replica stays");
             }
         });
@@ -360,7 +384,8 @@ impl Keepers {
             export: CopiesEpoch::from_raw(request.export),
             compare: request.compare,
             key: ReplicaKey(key),
-            sizes_mb: request.sizes_mb.into_iter().collect(),
+            sizes_mb: request.sizes_mb,
+            taken_bytes: request.taken_bytes,
             answers,
         };
         let sent = self.handle(vm).requests.try_send(Request::Open(open));

@@ -23,6 +23,7 @@ const GOES_ON_EVERY: Duration = Duration::from_secs(30);
 impl Vms {
     /// The free space of pools has changed.
     pub(super) fn note_room(&mut self) {
+        self.parts.keepers.note_room(&self.room.borrow());
         self.mark_all();
         self.publish_books();
     }
