@@ -72,7 +72,7 @@ pub enum VmCommand {
     /// that the other host lacks are copied first. If anything fails, or with `plasmavmc op cancel`, the VM runs on where
     /// it is.
     #[command(
-        after_help = "Examples:\n  plasmavmc vm migrate web\n  plasmavmc vm migrate web h2\n  plasmavmc vm migrate web h2 --bandwidth 50M"
+        after_help = "Examples:\n  plasmavmc vm migrate web\n  plasmavmc vm migrate web h2\n  plasmavmc vm migrate web h2 --bandwidth 50M\n  plasmavmc vm migrate web h2 --cold"
     )]
     Migrate(MigrateArgs),
     /// Continue a VM with an older replica of its disks, because the host that has all data does not come back
@@ -295,6 +295,10 @@ pub struct MigrateArgs {
     /// Send at most so many bytes of its memory a second, such as 50M
     #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_bandwidth_mb(Some(text)))]
     pub bandwidth: Option<u64>,
+    /// Stop the VM if it runs, move it, and start it again. For VMs that are off or have a TPM, and between processors of
+    /// Intel and AMD. The other host must have its disks: in a shared pool, or as their replica
+    #[arg(long, conflicts_with_all = ["bandwidth", "no_wait"])]
+    pub cold: bool,
     #[command(flatten)]
     pub wait: WaitArgs,
 }

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use plasmavmc_proto::api::{
     DeleteVmRequest, MigrateVmRequest, Operation, PauseVmRequest, RecoverVmRequest, ResetVmRequest, ResumeVmRequest,
-    Vm, VmSpec, vm,
+    StartVmRequest, StopVmRequest, Vm, VmSpec, vm,
 };
 
 use super::check::all_work;
@@ -97,9 +97,45 @@ pub async fn migrate(context: &Context, args: MigrateArgs) -> Result<(), Failure
         request_id: context.request_id(),
         host: args.host.unwrap_or_default(),
         bandwidth_mb: args.bandwidth.unwrap_or_default(),
+        cold: args.cold,
         ..MigrateVmRequest::default()
     };
-    carry_out(context, Deed::new("migrate", "migrated", &args.vm), request, args.wait).await
+    let migrate = async || {
+        carry_out(
+            context,
+            Deed::new("migrate", "migrated", &args.vm),
+            request.clone(),
+            args.wait,
+        )
+        .await
+    };
+    match migrate().await {
+        // Nothing else is against it.
+        Err(failure) if args.cold && failure.reason().as_deref() == Some("VM_RUNNING") => {}
+        ended => return ended,
+    }
+    let stop = StopVmRequest {
+        id: args.vm.clone(),
+        request_id: context.request_id_for("stop"),
+        ..StopVmRequest::default()
+    };
+    let start = StartVmRequest {
+        id: args.vm.clone(),
+        request_id: context.request_id_for("start"),
+        ..StartVmRequest::default()
+    };
+    let steps = async {
+        let stopping = context.client.ask(&format!("stop {}", args.vm), stop).await?;
+        progress::to_end(context, stopping).await.map_err(with_advice)?;
+        // If the move fails after all, it starts where it was.
+        let moved = migrate().await;
+        let starting = context.client.ask(&format!("start {}", args.vm), start).await?;
+        progress::to_end(context, starting).await?;
+        context.screen.note(&format!("{} runs again", args.vm));
+        moved
+    };
+    let remains = format!("it may stay off: plasmavmc vm start {}", args.vm);
+    progress::interruptible(context, &remains, steps).await
 }
 
 pub async fn recover(context: &Context, args: RecoverArgs) -> Result<(), Failure> {

@@ -94,7 +94,9 @@ impl<'a> Chooser<'a> {
             return Err(does_not_run());
         };
         if record.value.spec().tpm {
-            return Err(refused("the state of its TPM moves only while it is off".to_owned()));
+            return Err(refused(
+                "the state of its TPM moves only while it is off (--cold)".to_owned(),
+            ));
         }
         let copies_disks = copies_disks(view, &record.value);
         let asked = self.ask(&record.value).ok_or_else(does_not_run)?;
@@ -186,9 +188,14 @@ fn given_up(view: &ClusterView) -> impl Iterator<Item = &Stored<Operation>> {
 }
 
 /// The host that was asked for, or the best one. The host of a replica comes first: only the memory has to be sent.
-fn destination(view: &ClusterView, asked: &Asked<'_>, from: HostId, request: Request) -> Result<HostId, String> {
+pub(crate) fn destination(
+    view: &ClusterView,
+    asked: &Asked<'_>,
+    from: HostId,
+    request: Request,
+) -> Result<HostId, String> {
     if request.to == Some(from) {
-        return Err(format!("it runs on {} already", view.host_name(from)));
+        return Err(format!("it is on {} already", view.host_name(from)));
     }
     let is_meant = |host: HostId| host != from && request.to.is_none_or(|to| to == host);
     let chosen = asked.choose_where(|host| is_meant(host) && has_replica(view, request.vm, host));

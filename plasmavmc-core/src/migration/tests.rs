@@ -88,7 +88,7 @@ fn a_refusal_says_what_is_against_each_host() {
         assert!(told.contains(expected), "{told}");
     };
     let plain = running(|_| {});
-    check(&plain, Some(1), "it runs on h1 already");
+    check(&plain, Some(1), "it is on h1 already");
     let closed = plain.mode(2, HostMode::Draining).silent(3, 60_000);
     check(&closed, Some(2), "h2: it is being drained");
     check(&closed, None, "h2: it is being drained; h3: ");

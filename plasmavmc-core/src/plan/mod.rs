@@ -22,6 +22,7 @@
 //! claimed, or it was leased and its host is fenced); act on a fence that is not stored yet; write what it did not
 //! compare; decide differently on the same view.
 
+mod cold;
 mod copies;
 mod evidence;
 mod failover;
@@ -45,6 +46,7 @@ use crate::transaction::{OPERATIONS_AT_ONCE, Transaction};
 use crate::values::WAIT;
 use crate::view::{ClusterView, Heard, Stored, VmView};
 
+pub use cold::move_cold;
 pub use notes::MOST_NOTED;
 
 /// One thing for the controller to do.

@@ -66,7 +66,7 @@ impl Description {
         if self.vendor != other.vendor {
             let (from, to) = (&self.vendor, &other.vendor);
             return Some(format!(
-                "a guest that has booted on a processor of {from} could crash on one of {to}"
+                "a guest that has booted on a processor of {from} could crash on one of {to}: move it with --cold"
             ));
         }
         let lacking = self.features.iter().filter_map(|(word, bits)| {

@@ -9,6 +9,7 @@ use anyhow::{Result, ensure};
 use plasmavmc_proto::api::{CancelOperationRequest, Vm, operation, vm::State};
 use plasmavmc_tests::cluster::ha::migration::torture::{self, Options};
 use plasmavmc_tests::cluster::ha::migration::{Disks, Guest, HOSTS, SETTLES, begin, form, qemus_of};
+use plasmavmc_tests::cluster::ha::replicas::hosts_of;
 use plasmavmc_tests::cluster::{HostedCluster, in_network, until};
 use plasmavmc_tests::hosts::DiskPlan;
 use plasmavmc_types::Volume;
@@ -138,7 +139,7 @@ fn a_drain_moves_what_can_move_and_says_why_the_rest_stays() {
         create(cluster, "paused", "").await?;
         typed(cluster, "vm pause paused", true, "").await?;
 
-        typed(cluster, "vm migrate diskless h1", false, "runs on h1 already").await?;
+        typed(cluster, "vm migrate diskless h1", false, "is on h1 already").await?;
         typed(cluster, "vm migrate diskless h9", false, "h9").await?;
         typed(cluster, "host drain h3", true, "draining").await?;
         typed(cluster, "vm migrate diskless h3", false, "h3: it is being drained").await?;
@@ -267,6 +268,38 @@ fn a_vm_stays_if_its_disk_does_not_fit_at_the_destination() {
         typed(cluster, "vm migrate large h3", true, "it runs on h3").await
     });
     outcome.unwrap();
+}
+
+#[test]
+fn a_cold_move_restarts_a_vm_where_its_disks_are_and_stops_none_in_vain() {
+    on_three(async |cluster| {
+        let client = cluster.client(0)?;
+        let mut guest = Guest::start(cluster, 0, Disks::Replicated, 256).await?;
+        let before = guest.vm.clone();
+        let (from, replica) = hosts_of(cluster, &before)?;
+        let third = cluster.name(HOSTS - from - replica);
+        typed(
+            cluster,
+            &format!("vm migrate guest-0 {third} --cold"),
+            false,
+            "copies no disks",
+        )
+        .await?;
+        guest.check().await?;
+
+        typed(cluster, "vm migrate guest-0 --cold", true, "runs again").await?;
+        guest.settle(cluster).await?;
+        ensure!(guest.vm.host == cluster.name(replica) && guest.journal.said().boots == 2);
+
+        client.stop(&before.id, false).await?;
+        typed(cluster, &format!("vm migrate guest-0 {} --cold", before.host), true, "").await?;
+        let off = client.get(&before.id).await?;
+        ensure!((off.state(), &off.host) == (State::Stopped, &before.host), "{off:?}");
+        client.start(&before.id).await?;
+        guest.settle(cluster).await?;
+        ensure!(guest.vm.host == before.host, "{:?}", guest.vm);
+        Ok(())
+    });
 }
 
 #[test]

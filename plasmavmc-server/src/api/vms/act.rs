@@ -7,7 +7,7 @@ use plasmavmc_core::code::Code;
 use plasmavmc_core::lifecycle::{Admission, Rejection, admit, admit_delete};
 use plasmavmc_core::placement::lacks_at_home;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::{migration, visible};
+use plasmavmc_core::{migration, plan, visible};
 use plasmavmc_proto::api;
 use plasmavmc_types::{Migration, OperationId, OperationKind, VmId, VmName, VmRecord};
 use uuid::Uuid;
@@ -37,6 +37,8 @@ pub struct Order {
     /// Where a migration goes; `None`: to the best host.
     pub destination: Option<String>,
     pub bandwidth_mb: Option<NonZeroU64>,
+    /// Migrate a VM that is off.
+    pub is_cold: bool,
     /// The expected generation; 0: any.
     pub generation: u64,
     /// 0: the default.
@@ -53,10 +55,21 @@ impl Order {
             keep_disks: false,
             destination: None,
             bandwidth_mb: None,
+            is_cold: false,
             generation: 0,
             timeout_s,
             waits,
         }
+    }
+
+    fn migration(&self, view: &ClusterView, vm: VmId, operation: OperationId) -> Result<migration::Request, ApiError> {
+        let to = self.destination.as_ref().map(|host| find_host(view, host));
+        Ok(migration::Request {
+            vm,
+            to: to.transpose()?,
+            bandwidth_mb: self.bandwidth_mb,
+            operation,
+        })
     }
 }
 
@@ -89,11 +102,11 @@ async fn begun(backend: &Backend, order: &Order, asked: &Asked) -> Result<Operat
             return first.operation.ok_or_else(|| ApiError::RequestOutlived(asked.id()));
         }
         let id = OperationId::from_uuid(Uuid::new_v4());
-        let decided = decide(backend, order, id)?;
-        match failpoint::ORDER
-            .around(commit(&*backend.kv, decided.write(order, id, asked)))
-            .await
-        {
+        let write = match order.is_cold {
+            true => cold_move(backend, order, id, asked)?,
+            false => decide(backend, order, id)?.write(order, id, asked),
+        };
+        match failpoint::ORDER.around(commit(&*backend.kv, write)).await {
             Ok(committed) => {
                 backend.reached(committed.revision).await?;
                 return Ok(id);
@@ -109,6 +122,15 @@ async fn begun(backend: &Backend, order: &Order, asked: &Asked) -> Result<Operat
         }
     }
     Err(ApiError::Contended { tries: TRIES })
+}
+
+fn cold_move(backend: &Backend, order: &Order, operation: OperationId, asked: &Asked) -> Result<Transaction, ApiError> {
+    backend.look(|view, heard| {
+        let vm = backend.find_vm(view, &order.vm)?;
+        let request = order.migration(view, vm, operation)?;
+        let write = plan::move_cold(&backend.scope.told(view), heard, request, wall_ms())?;
+        Ok(asked.note(write, vm, Some(operation)))
+    })
 }
 
 struct Decided {
@@ -142,16 +164,7 @@ fn decide(backend: &Backend, order: &Order, operation: OperationId) -> Result<De
         }
         let mut migration = None;
         if order.kind == OperationKind::Migrate {
-            let request = migration::Request {
-                vm: id,
-                to: order
-                    .destination
-                    .as_ref()
-                    .map(|host| find_host(view, host))
-                    .transpose()?,
-                bandwidth_mb: order.bandwidth_mb,
-                operation,
-            };
+            let request = order.migration(view, id, operation)?;
             let prepared = migration.insert(migration::prepare(&backend.scope.told(view), heard, request)?);
             admission.step = migration::first_step(view, id, prepared);
         }

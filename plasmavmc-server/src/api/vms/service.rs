@@ -172,6 +172,7 @@ impl VmService for Api {
             |order: &mut Order, request: &api::MigrateVmRequest| {
                 order.destination = Some(request.host.clone()).filter(|host| !host.is_empty());
                 order.bandwidth_mb = NonZeroU64::new(request.bandwidth_mb);
+                order.is_cold = request.cold;
             }
         )
     }
