@@ -86,16 +86,25 @@ fn all_hosts_are_upgraded_and_no_guest_restarts() -> Result<()> {
     counts = counted(&home, counts)?;
     ensure!(qemus() == processes, "{processes:?} ran before, now {:?}", qemus());
 
-    repack(&home, &package, "0.1.2")?;
+    if earlier.is_some() {
+        // That build may be from before migrations, and then its QEMUs cannot migrate.
+        return Ok(());
+    }
+    with_a_drain(&home, &package, counts)
+}
+
+fn with_a_drain(home: &Home, package: &Path, counts: [u64; 3]) -> Result<()> {
+    let before = home.qemus(1);
+    repack(home, package, "0.1.2")?;
     let said = home.type_in(&here(
         "plasmavmc cluster upgrade plasmavmc_0.1.2_amd64.deb --host beta --drain --yes",
     ))?;
     ensure!(
-        said.contains("on-beta: it runs on beta") && qemus()[1] != processes[1],
+        said.contains("on-beta: it runs on beta") && home.qemus(1) != before,
         "{said}"
     );
-    have(&home, ["0.1.1", "0.1.2", "0.1.1"])?;
-    counted(&home, counts).map(drop)
+    have(home, ["0.1.1", "0.1.2", "0.1.1"])?;
+    counted(home, counts).map(drop)
 }
 
 /// Forms a cluster with one guest on each host.

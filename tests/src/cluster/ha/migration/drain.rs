@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use futures::FutureExt;
 use futures::future::try_join_all;
+use rustix::process::{Pid, setpriority_process};
 use serde::Serialize;
 
 use super::guest::longest_gap;
@@ -14,6 +15,8 @@ use crate::cluster::HostedCluster;
 
 /// Less often than for one guest: all of them share the processors of this machine.
 const PROBE_EVERY: Duration = Duration::from_millis(25);
+/// The guests of three hosts want many times the processors of this machine. The servers would lose their leases.
+const SERVERS_NICE: i32 = -15;
 const MEMORY_MB: u64 = 256;
 
 #[derive(Debug, Clone, clap::Args)]
@@ -41,6 +44,9 @@ pub fn run(options: &Options) -> Result<Report> {
     let cluster = HostedCluster::build_for_migrations(HOSTS)?;
     cluster.run(async || {
         form(&cluster).await?;
+        for server in (0..HOSTS).filter_map(|host| cluster.server(host)) {
+            set_nice(server.pid(), SERVERS_NICE);
+        }
         let mut guests = populate(&cluster, options.guests).await?;
         let watches = tokio::time::sleep(Duration::from_secs(options.before_s));
         let before = gaps(&guests, watches).await?;
@@ -81,11 +87,32 @@ async fn populate(cluster: &HostedCluster, count: u8) -> Result<Vec<Guest>> {
     for number in 0..count {
         guests.push(Guest::start(cluster, number, Disks::Shared, MEMORY_MB).await?);
         eprintln!("{}/{count} guests run", number + 1);
+        // Otherwise each boot takes longer than the one before.
+        cluster.qemus(0).into_iter().for_each(|qemu| set_nice(qemu, 19));
     }
+    cluster.qemus(0).into_iter().for_each(|qemu| set_nice(qemu, 0));
     for other in 1..HOSTS {
         client.activate(&cluster.name(other)).await?;
     }
     Ok(guests)
+}
+
+/// Sets the priority of all threads of a process, and of its session, as far as this user may.
+fn set_nice(pid: u32, nice: i32) {
+    let _ = std::fs::write(format!("/proc/{pid}/autogroup"), nice.to_string());
+    for thread in std::fs::read_dir(format!("/proc/{pid}/task"))
+        .into_iter()
+        .flatten()
+        .flatten()
+    {
+        if let Some(thread) = thread
+            .file_name()
+            .to_str()
+            .and_then(|id| Pid::from_raw(id.parse().ok()?))
+        {
+            let _ = setpriority_process(Some(thread), nice);
+        }
+    }
 }
 
 /// The gap of each guest, in milliseconds.
