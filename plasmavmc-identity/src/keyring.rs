@@ -45,7 +45,7 @@ impl Keyring {
             old: Authority::read(&directory.join(OLD))?.filter(is_other),
             shown,
         };
-        keys.apply(&tls)?;
+        keys.apply(&tls, directory)?;
         Ok(Self {
             directory: directory.to_owned(),
             tls,
@@ -69,9 +69,9 @@ impl Keyring {
 }
 
 impl Keys {
-    fn apply(&self, tls: &HostTls) -> Result<(), IdentityError> {
+    fn apply(&self, tls: &HostTls, directory: &Path) -> Result<(), IdentityError> {
         let others: Vec<&Authority> = self.next.iter().chain(&self.old).collect();
-        tls.trust(&self.shown, &others)
+        tls.trust(&self.shown, &others, directory)
     }
 }
 
@@ -140,7 +140,7 @@ impl Held<'_> {
     }
 
     fn turn_into(&mut self, keys: Keys) -> Result<(), IdentityError> {
-        keys.apply(self.tls)?;
+        keys.apply(self.tls, self.directory)?;
         *self.keys = keys;
         Ok(())
     }

@@ -7,6 +7,10 @@
 //! The configurations of a host ask [`Trust`] at each connection, so that the key of the cluster can be replaced while
 //! everything runs. No session is resumed: that would skip this question.
 
+use std::fs::{self, OpenOptions};
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use plasmavmc_types::HostId;
@@ -14,7 +18,8 @@ use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, SanType
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, Resumption, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{
     ClientHello, NoServerSessionStorage, ParsedCertificate, ResolvesServerCert, WebPkiClientVerifier,
@@ -29,6 +34,8 @@ use crate::{Authority, Fingerprint, IdentityError};
 
 /// Names a host in its certificate.
 const HOST: &str = "plasmavmc:host:";
+/// The file with the certificate of this host, and its key.
+const OWN: &str = "host.key";
 const HTTP_2: &[u8] = b"h2";
 /// Browsers without HTTP/2, and the metrics.
 const HTTP_1: &[u8] = b"http/1.1";
@@ -48,7 +55,7 @@ pub struct HostTls {
 impl Authority {
     /// Makes a certificate for a server. `names` are the names and addresses that browsers know it by.
     pub fn host_tls(&self, host: HostId, names: &[String]) -> Result<HostTls, IdentityError> {
-        let now = Trusted::new(self, &[], host, names)?;
+        let now = Trusted::new(self, &[], certificate_of(self, host, names, None)?)?;
         let hints = now.clients.root_hint_subjects().to_vec();
         let trust = Arc::new(Trust {
             host,
@@ -81,8 +88,14 @@ impl Authority {
 
 impl HostTls {
     /// From now on, new connections show a certificate of the first authority, and accept those of all.
-    pub(crate) fn trust(&self, shown: &Authority, others: &[&Authority]) -> Result<(), IdentityError> {
-        let now = Trusted::new(shown, others, self.trust.host, &self.trust.names)?;
+    pub(crate) fn trust(
+        &self,
+        shown: &Authority,
+        others: &[&Authority],
+        directory: &Path,
+    ) -> Result<(), IdentityError> {
+        let own = certificate_of(shown, self.trust.host, &self.trust.names, Some(&directory.join(OWN)))?;
+        let now = Trusted::new(shown, others, own)?;
         *self.trust.now.write().unwrap_or_else(PoisonError::into_inner) = now;
         Ok(())
     }
@@ -105,7 +118,7 @@ struct Trusted {
 }
 
 impl Trusted {
-    fn new(shown: &Authority, others: &[&Authority], host: HostId, names: &[String]) -> Result<Self, IdentityError> {
+    fn new(shown: &Authority, others: &[&Authority], own: CertifiedKey) -> Result<Self, IdentityError> {
         let mut roots = RootCertStore::empty();
         let mut servers = Vec::new();
         for authority in [shown].iter().chain(others) {
@@ -113,14 +126,50 @@ impl Trusted {
             servers.push(authority.fingerprint());
         }
         Ok(Self {
-            shown: Arc::new(certificate_of(shown, host, names)?),
+            shown: Arc::new(own),
             servers,
             clients: WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider()).build()?,
         })
     }
 }
 
-fn certificate_of(authority: &Authority, host: HostId, names: &[String]) -> Result<CertifiedKey, IdentityError> {
+/// The certificate of a host. It is kept in a file, because browsers warn again whenever it changes.
+fn certificate_of(
+    authority: &Authority,
+    host: HostId,
+    names: &[String],
+    file: Option<&Path>,
+) -> Result<CertifiedKey, IdentityError> {
+    let read = |pem: &str| {
+        let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
+        let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).ok()?;
+        CertifiedKey::from_der(vec![certificate, authority.certificate.clone()], key, &provider()).ok()
+    };
+    let heading = format!(
+        "Of host {host}, for {}, by {}\n",
+        names.join(" "),
+        authority.fingerprint()
+    );
+    let kept = file.and_then(|file| fs::read_to_string(file).ok());
+    if let Some(kept) = kept.and_then(|kept| read(kept.strip_prefix(&heading)?)) {
+        return Ok(kept);
+    }
+    let pem = issue(authority, host, names)?;
+    if let Some(file) = file {
+        // If this fails, the next start makes another one.
+        let opened = OpenOptions::new()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(file);
+        let _ = opened.and_then(|mut file| file.write_all((heading + &pem).as_bytes()));
+    }
+    Ok(read(&pem).ok_or_else(|| Error::General("a new certificate cannot be read".to_owned()))?)
+}
+
+/// A new certificate and its key, in PEM.
+fn issue(authority: &Authority, host: HostId, names: &[String]) -> Result<String, IdentityError> {
     let key = KeyPair::generate()?;
     let mut parameters = CertificateParams::new(names)?;
     let uri = format!("{HOST}{host}").try_into()?;
@@ -130,9 +179,7 @@ fn certificate_of(authority: &Authority, host: HostId, names: &[String]) -> Resu
         .push(DnType::CommonName, format!("host {host}"));
     parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     let certificate = parameters.signed_by(&key, &authority.issuer()?)?;
-    let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
-    let chain = vec![certificate.der().clone(), authority.certificate.clone()];
-    Ok(CertifiedKey::new(chain, provider().key_provider.load_private_key(key)?))
+    Ok(certificate.pem() + &key.serialize_pem())
 }
 
 impl Trust {
@@ -393,13 +440,13 @@ mod tests {
             }
         };
         check(&thief.connects, &one, true).await;
-        one.trust(&old, &[&new]).unwrap();
-        other.trust(&new, &[&old]).unwrap();
+        one.trust(&old, &[&new], Path::new("/nonexistent")).unwrap();
+        other.trust(&new, &[&old], Path::new("/nonexistent")).unwrap();
         check(&one.connects, &other, true).await;
         check(&other.connects, &one, true).await;
         check(&thief.connects, &one, true).await;
         for host in [&one, &other] {
-            host.trust(&new, &[]).unwrap();
+            host.trust(&new, &[], Path::new("/nonexistent")).unwrap();
         }
         check(&one.connects, &other, true).await;
         check(&other.connects, &one, true).await;
@@ -414,5 +461,25 @@ mod tests {
         let copied = Authority::from_pem(ours.certificate_pem(), thief.key_pem()).unwrap();
         let nobody = connects_to(ours.fingerprint()).unwrap();
         assert!(meet(&nobody, &tls(&copied).clients).await.is_err());
+    }
+
+    #[test]
+    fn a_certificate_stays_until_its_names_or_its_authority_change() {
+        let directory = tempfile::tempdir().unwrap();
+        let (file, host) = (
+            directory.path().join(OWN),
+            "00000000-0000-4000-8000-000000000001".parse().unwrap(),
+        );
+        let shown = |authority: &Authority, name: &str| {
+            certificate_of(authority, host, &[name.to_owned()], Some(&file))
+                .unwrap()
+                .cert
+                .remove(0)
+        };
+        let [one, other] = [(); 2].map(|()| Authority::generate().unwrap());
+        let first = shown(&one, "h1");
+        assert_eq!(shown(&one, "h1"), first);
+        let renamed = shown(&one, "h2");
+        assert!(renamed != first && shown(&other, "h2") != renamed);
     }
 }
