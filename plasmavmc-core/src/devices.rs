@@ -179,6 +179,7 @@ impl Difference {
             start_paused: _,
             affinity: _,
             labels: _,
+            notes: _,
             protected: _,
             exposed_ports: _,
             ready_when: _,

@@ -209,6 +209,9 @@ pub struct PolicyArgs {
     /// Refuse to delete the VM until somebody uses `vm update --unprotected`, which everybody may who may delete it
     #[arg(long)]
     pub protected: bool,
+    /// For people: what the VM is for
+    #[arg(long, value_name = "TEXT")]
+    pub notes: Option<String>,
     /// Run only on this host; may be given more than once
     #[arg(long = "host", value_name = "HOST")]
     pub hosts: Vec<String>,

@@ -11,7 +11,7 @@ pub fn redacted(node: &Node) -> Node {
     match node {
         Node::Mapping(fields) => {
             let field = |(name, value): (&Node, &Node)| match (name.as_str().unwrap_or_default(), value) {
-                ("script", Node::String(text)) if !text.is_empty() => (name.clone(), HIDDEN.into()),
+                ("script" | "notes", Node::String(text)) if !text.is_empty() => (name.clone(), HIDDEN.into()),
                 ("cmdline", Node::String(text)) => (name.clone(), without_secrets(text).into()),
                 (secret, Node::String(text)) if is_secret(secret) && !text.is_empty() => (name.clone(), HIDDEN.into()),
                 _ => (name.clone(), redacted(value)),

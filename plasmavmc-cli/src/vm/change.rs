@@ -148,7 +148,7 @@ fn change_settings(changed: &mut Changed, args: &UpdateArgs) {
     change!(
         cpu machine firmware direct_boot boot_order display tpm
         agent ha priority restart depends_on start_delay_s ready_when affinity start_paused
-        protected copies
+        protected copies notes
     );
 }
 

@@ -368,6 +368,7 @@ pub(super) fn set_policy(request: &mut CreateVmRequest, args: PolicyArgs) {
     set(&mut request.ready_when, args.ready_when.map(Some));
     request.start_paused |= args.start_paused;
     request.protected |= args.protected;
+    set(&mut request.notes, args.notes);
     let given = Affinity {
         hosts: args.hosts,
         apart_from: args.apart_from,

@@ -39,6 +39,7 @@ const MAX_NICS: usize = 16;
 const MAX_DEPENDENCIES: usize = 64;
 const MAX_START_DELAY_S: u32 = 3600;
 const MAX_LABELS: usize = 32;
+const MAX_NOTES_BYTES: usize = 4096;
 
 /// The fields of a specification, to be filled in freely and then checked by [`VmSpec::new`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -122,6 +123,9 @@ pub struct VmSpecFields {
     /// How many hosts have the disks that the VM writes to.
     #[serde(default = "copies::one", skip_serializing_if = "copies::is_one")]
     pub copies: u32,
+    /// For people: what the VM is for.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub notes: String,
 }
 
 fn default_priority() -> u8 {
@@ -170,6 +174,7 @@ impl VmSpecFields {
             allowed_ports: None,
             ready_when: None,
             copies: copies::one(),
+            notes: String::new(),
         }
     }
 }
@@ -220,6 +225,13 @@ impl VmSpec {
         checks.require_unique(needed, |index| format!("depends_on[{index}].vm"));
         fields.affinity.check(&mut checks);
         checks.require_at_most("labels", fields.labels.len(), MAX_LABELS);
+        checks.require(fields.notes.len() <= MAX_NOTES_BYTES, "notes", || {
+            format!("has {} bytes, and may have {MAX_NOTES_BYTES}", fields.notes.len())
+        });
+        let is_text = |letter: char| !letter.is_control() || letter == '\n' || letter == '\t';
+        checks.require(fields.notes.chars().all(is_text), "notes", || {
+            "has control characters".to_owned()
+        });
         if let Some(cloud_init) = &fields.cloud_init {
             cloud_init.check(&mut checks);
         }

@@ -74,6 +74,7 @@ fields!(
     allowed_ports,
     ready_when,
     copies,
+    notes,
 );
 
 pub async fn update(backend: &Backend, request: api::UpdateVmRequest, caller: Caller) -> Result<api::Vm, ApiError> {

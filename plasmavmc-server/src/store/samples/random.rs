@@ -159,6 +159,7 @@ prop_compose! {
             start_delay_s,
             start_paused,
             protected,
+            notes: String::new(),
             tpm,
             cloud_init,
             exposed_ports: exposed.map(exposed_port).into_iter().collect(),

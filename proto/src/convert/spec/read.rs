@@ -102,6 +102,7 @@ impl SpecReader<'_> {
             labels: self.labels(spec.labels),
             cloud_init: spec.cloud_init.and_then(|cloud_init| self.cloud_init(cloud_init)),
             protected: spec.protected,
+            notes: spec.notes,
             tpm: spec.tpm,
             copies: spec.copies.max(1),
             exposed_ports: self.each("exposed_ports", spec.exposed_ports, Self::exposed_port),

@@ -381,6 +381,12 @@ fn a_vm_is_ready_by_a_port_or_by_a_script() {
 }
 
 #[test]
+fn notes_are_a_short_text() {
+    check(|spec| spec.notes = "x".repeat(4097), &["notes"]);
+    check(|spec| spec.notes = "\x1b[2J".to_owned(), &["notes"]);
+}
+
+#[test]
 fn allowed_ports_are_ports() {
     check(|spec| spec.allowed_ports = "22,http".to_owned(), &["allowed_ports"]);
 }

@@ -56,6 +56,7 @@ impl From<&VmSpec> for api::VmSpec {
                 .collect(),
             cloud_init: spec.cloud_init.as_ref().map(cloud_init),
             protected: spec.protected,
+            notes: spec.notes.clone(),
             tpm: spec.tpm,
             copies: spec.copies,
             exposed_ports: spec.exposed_ports.iter().map(exposed_port).collect(),

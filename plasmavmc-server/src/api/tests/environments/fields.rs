@@ -90,6 +90,7 @@ fn declare(field: &str, vm: &mut api::CreateVmRequest) {
         "cloud_init" => vm.cloud_init = Some(first_boot()),
         "protected" => vm.protected = true,
         "copies" => vm.copies = 2,
+        "notes" => vm.notes = text("The shop.\nAsk Alice."),
         "tpm" => vm.tpm = true,
         "exposed_ports" => {
             let exposed = |port| api::ExposedPort { port, guest_port: 80 };
