@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use prost::Message;
 use prost_build::{Config, Service, ServiceGenerator};
 
-const FILES: [&str; 15] = [
+const FILES: [&str; 16] = [
     "plasmavmc/spec.proto",
     "plasmavmc/vm.proto",
     "plasmavmc/operation.proto",
@@ -17,6 +17,7 @@ const FILES: [&str; 15] = [
     "plasmavmc/cluster.proto",
     "plasmavmc/event.proto",
     "plasmavmc/user.proto",
+    "plasmavmc/alert.proto",
     "plasmavmc/guest.proto",
     "plasmavmc/upgrade.proto",
     "plasmavmc/node.proto",

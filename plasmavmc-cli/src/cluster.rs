@@ -6,8 +6,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use plasmavmc_proto::api::{
-    BackupRequest, ClusterStatus, ClusterStatusRequest, CreateTokenRequest, InitRequest, JoinRequest,
-    RemoveHostRequest, RotateAuthorityRequest, SetSshKeysRequest, SetTimingsRequest,
+    BackupRequest, ClusterStatus, ClusterStatusRequest, CreateLoginLinkRequest, CreateTokenRequest, InitRequest,
+    JoinRequest, RemoveHostRequest, RotateAuthorityRequest, SetSshKeysRequest, SetTimingsRequest,
 };
 use plasmavmc_types::Address;
 use tokio::time::{sleep, timeout};
@@ -83,6 +83,13 @@ async fn init(context: &Context) -> Result<(), Failure> {
     context
         .screen
         .note("\nFounded. A VM: plasmavmc vm create web --image debian-12. Another host: plasmavmc cluster token");
+    // The cluster is founded, also if this fails.
+    let link = context.client.ask("make a link", CreateLoginLinkRequest {}).await;
+    if let Some(url) = link.iter().flat_map(|link| &link.urls).next() {
+        context.screen.note(&format!(
+            "The web page: {url}\nThis link works once. 'plasmavmc login --web' prints another one."
+        ));
+    }
     Ok(())
 }
 

@@ -12,6 +12,7 @@
 
 #![forbid(unsafe_code)]
 
+mod alert;
 mod app;
 mod args;
 mod bundle;
@@ -41,6 +42,7 @@ mod network;
 mod ops;
 mod order;
 mod parse;
+mod password;
 mod patch;
 mod private_file;
 mod progress;

@@ -3,7 +3,7 @@
 use std::io::{BufRead, Read};
 
 use plasmavmc_identity::Invitation;
-use plasmavmc_proto::api::{WhoAmIRequest, WhoAmIResponse};
+use plasmavmc_proto::api::{CreateLoginLinkRequest, WhoAmIRequest, WhoAmIResponse};
 
 use crate::client::{ANSWER_WITHIN, Access, Client, parse_server};
 use crate::context::Context;
@@ -39,6 +39,18 @@ pub async fn login(context: &Context, invitation: &str) -> Result<(), Failure> {
     kept.push(login);
     logins::save(&kept)?;
     show(context, &me)
+}
+
+/// Prints a link that logs a browser in.
+pub async fn web(context: &Context) -> Result<(), Failure> {
+    let link = context.client.ask("make a link", CreateLoginLinkRequest {}).await?;
+    context
+        .screen
+        .one(&link, || link.urls.first().cloned().unwrap_or_default())?;
+    context.screen.note(
+        "It works once, within 15 minutes. Your browser warns of the certificate, which the cluster has made itself.",
+    );
+    Ok(())
 }
 
 /// Forgets the current login.

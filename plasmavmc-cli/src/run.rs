@@ -89,7 +89,12 @@ async fn carry_out(cli: Cli, screen: Screen) -> Result<(), Failure> {
         Command::Environment(command) => environment::run(&context, command).await,
         Command::Patch(args) => patch::run(&context, args).await,
         Command::App(command) => app::run(&context, command).await,
-        Command::Login { invitation } => login::login(&context, &invitation).await,
+        Command::Login {
+            invitation: Some(invitation),
+            ..
+        } => login::login(&context, &invitation).await,
+        Command::Login { invitation: None, .. } => login::web(&context).await,
+        Command::Alert(command) => crate::alert::run(&context, command).await,
         Command::Logout => login::logout(&context),
         Command::Whoami => login::whoami(&context).await,
         Command::Op(command) => ops::run(&context, command).await,

@@ -1,10 +1,11 @@
 //! `plasmavmc user`: people and programs that use the cluster from other machines.
 
-use plasmavmc_proto::api::{CreateUserRequest, DeleteUserRequest, Limits, ListUsersRequest, Role};
+use plasmavmc_proto::api::{CreateUserRequest, DeleteUserRequest, Limits, ListUsersRequest, Role, SetPasswordRequest};
 
 use crate::args::{QuotaArgs, RoleArg, UserCommand};
 use crate::context::Context;
 use crate::failure::Failure;
+use crate::password;
 use crate::show::{print, users_table};
 
 pub async fn run(context: &Context, command: UserCommand) -> Result<(), Failure> {
@@ -36,6 +37,24 @@ pub async fn run(context: &Context, command: UserCommand) -> Result<(), Failure>
             if users.is_empty() {
                 screen.note("no users; on a host, root needs none");
             }
+            Ok(())
+        }
+        UserCommand::Password { name, none } => {
+            let request = SetPasswordRequest {
+                name: name.clone(),
+                password: if none { String::new() } else { password::read_new()? },
+                current_password: String::new(),
+            };
+            context
+                .client
+                .ask(&format!("set the password of {name}"), request)
+                .await?;
+            let now = if none {
+                "has no password any more"
+            } else {
+                "can log in to the web page with it"
+            };
+            context.screen.note(&format!("{name} {now}"));
             Ok(())
         }
         UserCommand::Remove { name } => {

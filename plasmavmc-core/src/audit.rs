@@ -57,7 +57,9 @@ impl AuditRecord {
             CallOutcome::Unheard => !self.who.is_empty(),
             CallOutcome::Error(_) | CallOutcome::Refused(_) => false,
         };
-        may_have_changed && !self.enters_guest()
+        // Every user may repeat these, and could push all other records out.
+        let is_about_login = ["LogIn", "LogOut", "CreateLoginLink", "SetPassword"].contains(&self.call.as_str());
+        may_have_changed && !self.enters_guest() && !is_about_login
     }
 
     /// Whether both are counted as one. Of strangers, only the address counts, because they can invent the rest.
@@ -96,7 +98,7 @@ impl AuditRecord {
 /// The most kinds of repeated calls that are counted at the same time.
 pub const MOST_COUNTED: usize = 100;
 
-/// Counts calls that can be repeated without end: refused ones, errors, and those that enter guests. The first of each
+/// Counts calls that can be repeated without end: refused ones, errors, logins, and what enters guests. The first of each
 /// kind is stored at once, the others as one number. Changes are always stored.
 #[derive(Debug, Default)]
 pub struct Repeated {

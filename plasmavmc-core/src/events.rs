@@ -79,6 +79,8 @@ pub fn of(view: &ClusterView, changed: Changed<'_>) -> Option<Event> {
         | Changed::Environment(..)
         | Changed::Request(..)
         | Changed::Token(..)
+        | Changed::Login(..)
+        | Changed::Alerts(..)
         | Changed::User(..) => None,
     }
 }

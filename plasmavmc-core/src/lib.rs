@@ -39,6 +39,7 @@
 #![forbid(unsafe_code)]
 
 pub mod addresses;
+pub mod alerts;
 pub mod audit;
 pub mod boot;
 pub mod cancel;
@@ -53,6 +54,7 @@ pub mod exposed;
 pub mod ha;
 pub mod lifecycle;
 pub mod liveness;
+pub mod logins;
 pub mod migration;
 pub mod opened;
 pub mod originals;

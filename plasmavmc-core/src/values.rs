@@ -1,10 +1,13 @@
 //! What is stored besides the data of plasmavmc-types.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::num::NonZeroU32;
 use std::str::FromStr;
 
-use plasmavmc_types::{HostId, Incarnation, LabelKey, LabelValue, OperationId, Role, SshKey, Timings, VmId, VmName};
+use plasmavmc_types::{
+    HostId, Incarnation, LabelKey, LabelValue, OperationId, Role, SshKey, Timings, TokenId, UserName, VmId, VmName,
+};
 use serde::{Deserialize, Serialize};
 
 /// The kind of a decision that says what a VM waits for.
@@ -159,6 +162,62 @@ pub struct User {
     /// The VMs that the user is limited to; `None`: all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub only: Option<Limits>,
+    /// For the web page, as a PHC string.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub password_hash: Option<String>,
+}
+
+/// The login of a browser, or a link that leads to one: see [`crate::logins`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Login {
+    pub owner: LoginOwner,
+    pub kind: LoginKind,
+    pub secret_sha256: [u8; 32],
+    pub expires_at_ms: u64,
+    /// The same for the logins of one browser on several servers. They end together.
+    pub browser: TokenId,
+    /// The fingerprint of the cluster's authority. A new key ends all logins.
+    pub authority: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum LoginOwner {
+    /// The time tells it from a later user of the same name.
+    User { name: UserName, created_at_ms: u64 },
+    /// `root on NAME` or `host NAME`.
+    Root(String),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum LoginKind {
+    /// Calls are made with it.
+    Browser,
+    /// It is exchanged once for a new login.
+    Link,
+    /// The same, for a browser whose server is lost. The new login ends when the old one would.
+    Spare,
+}
+
+/// Where the cluster reports problems, and which it has reported: see [`crate::alerts`].
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Alerts {
+    pub webhook: Option<String>,
+    pub mail: Option<Mail>,
+    /// The texts of the problems that were reported and are not over, by their subjects.
+    pub open: BTreeMap<String, String>,
+    /// Why the last message did not arrive everywhere.
+    pub problem: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mail {
+    pub server: String,
+    pub user: String,
+    pub password: String,
+    pub from: String,
+    pub to: Vec<String>,
 }
 
 /// The VMs with one label, and how much they may take together.

@@ -14,7 +14,9 @@ use plasmavmc_types::{
 };
 
 use crate::audit::AuditRecord;
-use crate::values::{ClusterConfig, DecisionId, DroppedImage, KeptDisks, Request, TheCluster, Token, User};
+use crate::values::{
+    Alerts, ClusterConfig, DecisionId, DroppedImage, KeptDisks, Login, Request, TheCluster, Token, User,
+};
 
 /// A value with the revision of its last change.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -135,6 +137,8 @@ pub struct ClusterView {
     pub requests: BTreeMap<RequestId, Stored<Request>>,
     pub tokens: BTreeMap<TokenId, Stored<Token>>,
     pub users: BTreeMap<UserName, Stored<User>>,
+    pub logins: BTreeMap<TokenId, Stored<Login>>,
+    pub alerts: BTreeMap<TheCluster, Stored<Alerts>>,
     /// Who did what, oldest first.
     pub audit: BTreeMap<DecisionId, Stored<AuditRecord>>,
     pub environments: BTreeMap<ShortName, Stored<Environment>>,

@@ -6,6 +6,7 @@
 //!   control    on the Raft leader: view -> core::plan -> transactions
 //!   host_agent this host: session, heartbeats, VMs: view -> core::reconcile -> QEMU and transactions
 //!   api        the public API
+//!   alerts     on the Raft leader: view -> core::alerts -> mail and webhook
 //!   cluster    founding and joining a cluster, the cluster port
 //!   clock      the wall clock;  chain: an error with its causes;  shares: limits per client;  peers: other servers
 //!   bridge     setup-bridge: puts the network card of this host into a bridge
@@ -17,6 +18,7 @@
 
 #![forbid(unsafe_code)]
 
+mod alerts;
 pub mod api;
 mod bridge;
 mod chain;

@@ -84,7 +84,7 @@ impl Drop for Share {
 }
 
 /// A client with one address of an IPv6 /64 network has all of them, so the network counts as one client.
-fn household(client: IpAddr) -> IpAddr {
+pub fn household(client: IpAddr) -> IpAddr {
     match client.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
         address @ IpAddr::V4(_) => address,

@@ -18,6 +18,7 @@ mod step;
 mod test;
 mod tidy;
 mod verify;
+mod web;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -75,8 +76,10 @@ enum Command {
         #[arg(long)]
         quick: bool,
     },
-    /// Check without changing a file: format, clippy, tidy, licences and sources of dependencies
+    /// Check without changing a file: format, clippy, tidy, licences and sources of dependencies, the web page
     Verify,
+    /// Format and build the web page, after a change in web/page or of the API
+    Web,
     /// Check the rules of this tree that no compiler knows
     #[command(long_about = "Checks the rules of this tree that no compiler knows:\n  \
                       layers     which crate may depend on which (ARCHITECTURE.md)\n  \
@@ -86,8 +89,10 @@ enum Command {
                       `cargo test -p xtask` runs the same checks.")]
     Tidy,
     /// Compare with a peer on this machine; the last line is one JSON object
-    #[command(after_help = "Kinds: kv, vm, cluster, failover, move, disk, image, guest, apply\n\n\
-                            `cargo xtask bench kv --help` lists the options of a kind.")]
+    #[command(
+        after_help = "Kinds: kv, vm, cluster, failover, move, disk, image, guest, apply, page\n\n\
+                            `cargo xtask bench kv --help` lists the options of a kind."
+    )]
     Bench(Forwarded),
     /// Break things on purpose and check that nothing was lost; the last line is one JSON object
     #[command(
@@ -178,6 +183,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Demo { check, store: false } => demo::run(&checkout, check),
         Command::Test { quick } => test::run(&checkout, quick),
         Command::Verify => verify::run(&checkout),
+        Command::Web => web::run(&checkout),
         Command::Tidy => tidy::run(&checkout),
         Command::Bench(forwarded) => {
             let (kind, options) = forwarded.split();

@@ -96,6 +96,7 @@ fn lay_out(checkout: &Checkout, profile: Profile, files: &Path) -> Result<()> {
             "systemd/plasmavmc-guests.service",
             "lib/systemd/system/plasmavmc-guests.service",
         ),
+        ("grafana.json", "usr/share/plasmavmc/grafana.json"),
         ("server.toml", "etc/plasmavmc/server.toml"),
         ("default", "etc/default/plasmavmc-server"),
         ("uefi/OVMF_VARS_4M.ms.fd", "usr/share/plasmavmc/OVMF_VARS_4M.ms.fd"),
@@ -106,6 +107,8 @@ fn lay_out(checkout: &Checkout, profile: Profile, files: &Path) -> Result<()> {
     for name in ["README.md", "CHANGELOG.md", "LICENSE-MIT", "LICENSE-APACHE"] {
         copy(&checkout.root.join(name), &documents.join(name), 0o644)?;
     }
+    let licenses = checkout.root.join("web/dist/licenses.txt");
+    copy(&licenses, &documents.join("LICENSES-OF-THE-WEB-PAGE"), 0o644)?;
     copy_directory(&checkout.root.join("runbooks"), &documents.join("runbooks"))?;
     let cli = checkout.binary(profile, "plasmavmc");
     for (shell, path) in SHELLS {

@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 
 use crate::checkout::{Checkout, Profile};
 use crate::setup::{self, Purpose};
-use crate::{guest, step};
+use crate::{guest, step, web};
 
 pub fn bench(checkout: &Checkout, kind: &str, options: &[OsString]) -> Result<ExitCode> {
     match kind {
@@ -25,6 +25,12 @@ pub fn bench(checkout: &Checkout, kind: &str, options: &[OsString]) -> Result<Ex
             guest::ensure_micro(checkout)?;
             become_binary(checkout, Purpose::Test, "plasmavmc-bench", kind, options)
         }
+        "page" => {
+            guest::ensure_micro(checkout)?;
+            setup::ensure(checkout, Purpose::Web)?;
+            web::install(checkout)?;
+            become_binary(checkout, Purpose::Test, "plasmavmc-bench", kind, options)
+        }
         "image" => {
             guest::ensure_debian(checkout)?;
             become_binary(checkout, Purpose::Test, "plasmavmc-bench", kind, options)
@@ -33,7 +39,7 @@ pub fn bench(checkout: &Checkout, kind: &str, options: &[OsString]) -> Result<Ex
         _ => Ok(unknown(
             "bench",
             kind,
-            "kv, vm, cluster, failover, move, disk, image, guest, apply",
+            "kv, vm, cluster, failover, move, disk, image, guest, apply, page",
         )),
     }
 }

@@ -83,6 +83,9 @@ fn prepared(checkout: &Checkout, arguments: &[&str], packages: &[&str]) -> Comma
         .env("PLASMAVMC_CLI_BIN", checkout.binary(Profile::Dev, "plasmavmc"))
         .env("PLASMAVMC_AGENT_BIN", checkout.binary(Profile::Dev, "plasmavmc-agent"))
         .env("PLASMAVMC_GUESTS", checkout.guests());
+    if let Ok(node) = setup::node(checkout) {
+        command.env("PLASMAVMC_NODE", node.program);
+    }
     if let Ok(grpcurl) = setup::grpcurl(checkout) {
         command.env("PLASMAVMC_GRPCURL", grpcurl);
     }

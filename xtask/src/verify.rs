@@ -6,7 +6,7 @@ use anyhow::{Result, bail};
 
 use crate::checkout::Checkout;
 use crate::setup::{self, Purpose};
-use crate::{step, tidy};
+use crate::{step, tidy, web};
 
 pub fn run(checkout: &Checkout) -> Result<ExitCode> {
     setup::ensure(checkout, Purpose::Verify)?;
@@ -21,6 +21,7 @@ pub fn check_all(checkout: &Checkout) -> Result<()> {
         ("tidy", tidy::check_and_report(checkout)),
         ("dependencies", dependencies(checkout)),
         ("clippy", clippy(checkout)),
+        ("web page", web::check(checkout)),
     ];
     let mut failed = Vec::new();
     for (name, outcome) in checks {

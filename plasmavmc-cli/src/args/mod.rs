@@ -3,6 +3,7 @@
 //! Every command shows an example that a test parses. A command about a VM requires its name: without it the command
 //! fails before it sends anything.
 
+mod alert;
 mod app;
 mod cluster;
 mod convert;
@@ -24,6 +25,7 @@ use clap::{ArgAction, Args, Parser, Subcommand, ValueEnum};
 use crate::failure::EXIT_STATUSES;
 use crate::parse::parse_duration;
 
+pub use alert::AlertCommand;
 pub use app::{AppArgs, AppCommand};
 pub use cluster::{
     ClusterCommand, HostCommand, LeavingVms, NetworkCommand, PoolCommand, RemoveArgs, SshKeysArgs, TimingsArgs,
@@ -209,11 +211,20 @@ pub enum Command {
     #[command(subcommand, after_help = "Example:\n  plasmavmc app create compose.yaml")]
     App(AppCommand),
     /// Use a cluster from this machine, as one of its users
-    #[command(after_help = "Examples:\n  plasmavmc login alice.Zk3v...@10.0.0.1:50051\n  plasmavmc login -")]
+    #[command(
+        after_help = "Examples:\n  plasmavmc login alice.Zk3v...@10.0.0.1:50051\n  plasmavmc login -\n  plasmavmc login --web"
+    )]
     Login {
         /// The line that `plasmavmc user add` printed; - reads it from standard input
-        invitation: String,
+        #[arg(required_unless_present = "web")]
+        invitation: Option<String>,
+        /// Print a link that opens the web page as you. It works once, within 15 minutes
+        #[arg(long, conflicts_with = "invitation")]
+        web: bool,
     },
+    /// Be told by mail or webhook when something needs you
+    #[command(subcommand, after_help = "Example:\n  plasmavmc alert show")]
+    Alert(AlertCommand),
     /// Forget the login
     #[command(after_help = "Example:\n  plasmavmc logout")]
     Logout,

@@ -30,6 +30,16 @@ pub enum UserCommand {
     /// Show all users and their roles
     #[command(visible_alias = "ls", after_help = "Example:\n  plasmavmc user list")]
     List,
+    /// Set the password with which a user logs in to the web page
+    ///
+    /// It is asked for, or read from standard input. Users set their own, and admins any. The user's logins in browsers end.
+    #[command(after_help = "Examples:\n  plasmavmc user password alice\n  plasmavmc user password alice --none")]
+    Password {
+        name: String,
+        /// Remove the password
+        #[arg(long)]
+        none: bool,
+    },
     /// Remove a user, who can do nothing in the cluster from then on
     #[command(visible_alias = "rm", after_help = "Example:\n  plasmavmc user remove alice")]
     Remove { name: String },

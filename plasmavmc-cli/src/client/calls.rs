@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use plasmavmc_proto::api::alert_service_client::AlertServiceClient;
 use plasmavmc_proto::api::cluster_service_client::ClusterServiceClient;
 use plasmavmc_proto::api::environment_service_client::EnvironmentServiceClient;
 use plasmavmc_proto::api::event_service_client::EventServiceClient;
@@ -27,6 +28,7 @@ use plasmavmc_proto::api::{
     StartVmRequest, StopVmRequest, UpdateNetworkRequest, UpdateVmRequest, Vm, WatchEventsRequest, WatchVmsRequest,
     WatchVmsResponse,
 };
+use plasmavmc_proto::api::{Alerts, GetAlertsRequest, SetAlertsRequest, TestAlertsRequest, TestAlertsResponse};
 use plasmavmc_proto::api::{
     ApplyEnvironmentRequest, ApplyEnvironmentResponse, EnvironmentPlan, ForgetEnvironmentRequest,
     ForgetEnvironmentResponse, ListEnvironmentsRequest, ListEnvironmentsResponse, PlanEnvironmentRequest,
@@ -36,6 +38,7 @@ use plasmavmc_proto::api::{
     CheckGuestRequest, DescribeGuestRequest, ExecInGuestRequest, ExecInGuestResponse, GuestHealth, GuestInfo,
 };
 use plasmavmc_proto::api::{CloneVmRequest, CreateImageRequest};
+use plasmavmc_proto::api::{CreateLoginLinkRequest, LoginLink, SetPasswordRequest, SetPasswordResponse};
 use plasmavmc_proto::api::{
     CreateUserRequest, CreateUserResponse, DeleteUserRequest, DeleteUserResponse, ListUsersRequest, ListUsersResponse,
     WhoAmIRequest, WhoAmIResponse,
@@ -167,6 +170,11 @@ asks! {
     CreateUserRequest => CreateUserResponse, UserServiceClient::create_user;
     ListUsersRequest => ListUsersResponse, UserServiceClient::list_users;
     DeleteUserRequest => DeleteUserResponse, UserServiceClient::delete_user;
+    SetPasswordRequest => SetPasswordResponse, UserServiceClient::set_password;
+    CreateLoginLinkRequest => LoginLink, UserServiceClient::create_login_link;
+    GetAlertsRequest => Alerts, AlertServiceClient::get_alerts;
+    SetAlertsRequest => Alerts, AlertServiceClient::set_alerts;
+    TestAlertsRequest => TestAlertsResponse, AlertServiceClient::test_alerts;
     WhoAmIRequest => WhoAmIResponse, UserServiceClient::who_am_i;
     PlanEnvironmentRequest => EnvironmentPlan, EnvironmentServiceClient::plan_environment;
     ListEnvironmentsRequest => ListEnvironmentsResponse, EnvironmentServiceClient::list_environments;

@@ -32,6 +32,7 @@ macro_rules! described {
 }
 
 described! {
+    Alerts LoginLink
     BalancePlan ClusterMember ClusterStatus CreateTokenResponse CreateUserResponse CreateVmRequest Event ExplainVmResponse
     Environment EnvironmentPlan GuestScript PullImageRequest
     GuestHealth GuestInfo Host HostPackage Image ListVolumesResponse Network Offer Operation Pool RepairGuestResponse

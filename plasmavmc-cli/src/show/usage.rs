@@ -126,6 +126,8 @@ mod tests {
             ..Report::default()
         };
         let period = |age_s, cpu_permille| Period {
+            read_bytes_per_s: 0,
+            written_bytes_per_s: 0,
             age_s,
             cpu_permille,
             seconds: 10,

@@ -95,7 +95,13 @@ pub async fn usage(context: &Context, args: UsageArgs) -> Result<(), Failure> {
     let doing = format!("look at the guest of vm {}", args.vm);
     let telemetry = context
         .client
-        .ask(&doing, GetVmTelemetryRequest { id: args.vm })
+        .ask(
+            &doing,
+            GetVmTelemetryRequest {
+                id: args.vm,
+                from_host: false,
+            },
+        )
         .await?;
     let screen = &context.screen;
     screen.one(&telemetry, || usage_text(&telemetry, screen.colours))

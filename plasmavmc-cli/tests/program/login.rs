@@ -30,6 +30,7 @@ async fn server() -> (Fake, Invitation) {
     let secret = Secret::generate();
     let mut fake = Fake::answering(|call, _| match call {
         "WhoAmI" => one(&WhoAmIResponse {
+            has_password: false,
             name: "alice".to_owned(),
             role: Role::Operator.into(),
             only: None,

@@ -19,6 +19,7 @@ fn user(most: Amounts) -> User {
         most,
     };
     User {
+        password_hash: None,
         role: Role::Operator,
         secret_sha256: [1; 32],
         created_at_ms: 1,

@@ -25,8 +25,8 @@ use table::{place, stored};
 
 pub use crate::audit::{AuditRecord, CallOutcome};
 pub use crate::values::{
-    Amounts, ClusterConfig, DecisionId, DroppedImage, Format, KeptDisks, KeyChange, KeyStep, Limits, PlacementMode,
-    Recovery, Request, TheCluster, Token, User,
+    Alerts, Amounts, ClusterConfig, DecisionId, DroppedImage, Format, KeptDisks, KeyChange, KeyStep, Limits, Login,
+    LoginKind, LoginOwner, Mail, PlacementMode, Recovery, Request, TheCluster, Token, User,
 };
 
 stored! {
@@ -70,6 +70,9 @@ stored! {
     Audit(DecisionId) = AuditRecord, "/audit/", "", in audit;
     /// Objects that were declared together.
     Environment(ShortName) = Environment, "/environments/", "", in environments;
+    /// The logins of browsers, and links that lead to one.
+    Login(TokenId) = Login, "/logins/", "", in logins;
+    Alerts(TheCluster) = Alerts, "/alerts/", "", in alerts;
 }
 
 impl Key {
@@ -89,6 +92,7 @@ impl Key {
             | Self::Operation(_)
             | Self::Token(_)
             | Self::User(_)
+            | Self::Alerts(_)
             | Self::Environment(_) => true,
             Self::Session(_)
             | Self::Heartbeat(_)
@@ -105,6 +109,7 @@ impl Key {
             | Self::KeptDisks(_)
             | Self::Request(_)
             | Self::Decision(_)
+            | Self::Login(_)
             | Self::Audit(_) => false,
         }
     }

@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use plasmavmc_agent::message::{NetworkCard, Period, Report};
 
+use super::process::Outside;
+
 /// The length of a step, and how many are kept: an hour, a day, and a month.
 const STEPS: [(u32, usize); 3] = [(10, 360), (300, 288), (7200, 360)];
 
-/// Permille of processors, memory and the fullest disk; bytes per second received and sent.
-pub type Usage = [u32; 5];
+/// Permille of processors, memory and the fullest disk; bytes per second received, sent, read and written.
+pub type Usage = [u32; 7];
 
 #[derive(Debug)]
 pub struct History {
@@ -29,7 +31,7 @@ struct Ring {
 #[derive(Debug)]
 struct Current {
     began_s: u32,
-    sums: [u64; 5],
+    sums: [u64; 7],
     count: u64,
 }
 
@@ -85,7 +87,7 @@ impl Ring {
         }
         let current = self.current.get_or_insert(Current {
             began_s,
-            sums: [0; 5],
+            sums: [0; 7],
             count: 0,
         });
         current.count += 1;
@@ -95,8 +97,8 @@ impl Ring {
     }
 }
 
-fn period(began_s: u32, seconds: u32, usage: &Usage, now_s: u64) -> Period {
-    let [cpu, memory, disk, received, sent] = *usage;
+pub fn period(began_s: u32, seconds: u32, usage: &Usage, now_s: u64) -> Period {
+    let [cpu, memory, disk, received, sent, read, written] = *usage;
     Period {
         age_s: now_s.saturating_sub(u64::from(began_s) + u64::from(seconds)),
         seconds,
@@ -105,11 +107,13 @@ fn period(began_s: u32, seconds: u32, usage: &Usage, now_s: u64) -> Period {
         disk_permille: disk,
         received_bytes_per_s: received.into(),
         sent_bytes_per_s: sent.into(),
+        read_bytes_per_s: read.into(),
+        written_bytes_per_s: written.into(),
     }
 }
 
 /// What a report says, compared with the one before it.
-pub fn usage(report: &Report, before: Option<(&Report, Duration)>) -> Usage {
+pub fn usage(report: &Report, before: Option<(&Report, Duration)>, outside: Outside) -> Usage {
     let permille = |part: u64, whole: u64| {
         let permille = part.saturating_mul(1000).checked_div(whole).unwrap_or(0);
         permille.min(1000) as u32
@@ -133,6 +137,27 @@ pub fn usage(report: &Report, before: Option<(&Report, Duration)>) -> Usage {
         fullest.unwrap_or(0),
         per_second(|card| card.received_bytes),
         per_second(|card| card.sent_bytes),
+        outside.read_bytes_per_s,
+        outside.written_bytes_per_s,
+    ]
+}
+
+/// What is known of a guest that reports nothing.
+pub fn usage_from(outside: Outside) -> Usage {
+    let Outside {
+        cpu_permille,
+        memory_permille,
+        read_bytes_per_s,
+        written_bytes_per_s,
+    } = outside;
+    [
+        cpu_permille,
+        memory_permille,
+        0,
+        0,
+        0,
+        read_bytes_per_s,
+        written_bytes_per_s,
     ]
 }
 
@@ -147,7 +172,7 @@ mod tests {
         const MONTH_S: u64 = 31 * 24 * 3600;
         let mut history = History::default();
         for now_s in (0..=MONTH_S).step_by(10) {
-            history.note(now_s, [100, 200, 300, 4, 5]);
+            history.note(now_s, [100, 200, 300, 4, 5, 6, 7]);
         }
         let periods = history.periods(MONTH_S);
         assert!(periods.len() <= STEPS.iter().map(|(_, most)| most).sum::<usize>());
@@ -168,7 +193,7 @@ mod tests {
     fn a_step_is_the_average_of_its_reports() {
         let mut history = History::default();
         for (now_s, cpu) in [(10, 100), (19, 300), (20, 900)] {
-            history.note(now_s, [cpu, 0, 0, 0, 0]);
+            history.note(now_s, [cpu, 0, 0, 0, 0, 0, 0]);
         }
         let periods = history.periods(25);
         assert_eq!(periods.len(), 1);
@@ -197,7 +222,10 @@ mod tests {
         let check = |before: Option<u64>, expected| {
             let before = before.map(report);
             let before = before.as_ref().map(|before| (before, Duration::from_secs(10)));
-            assert_eq!(usage(&report(5000), before), [1000, 250, 900, expected, 0]);
+            assert_eq!(
+                usage(&report(5000), before, Outside::default()),
+                [1000, 250, 900, expected, 0, 0, 0]
+            );
         };
         check(None, 0);
         check(Some(1000), 400);

@@ -1,5 +1,6 @@
 //! What plasmavmc-agent reports from a guest: the latest report, and averages of the last month. One task owns the
-//! channel. All of it is in memory, at most 64 KiB for each VM, and begins anew with each server.
+//! channel. While a guest reports nothing, the history has what its QEMU uses.
+//! All of it is in memory, at most 64 KiB for each VM, and begins anew with each server.
 //!
 //! ```text
 //!   QEMU connects --> ping, session n --> hello, session n --> reports count
@@ -8,6 +9,7 @@
 //! Must never: trust the size or the rate of what a guest sends, or count a report from before the ping.
 
 mod history;
+mod process;
 mod session;
 
 use std::path::Path;
@@ -20,7 +22,8 @@ use plasmavmc_agent::message::{self, Report};
 use tokio::sync::oneshot;
 
 use crate::channel::{Channel, ChannelOptions, ChannelSender, Incoming, SocketError, SocketOwner};
-use history::{History, usage};
+use history::{History, Usage, period, usage, usage_from};
+use process::{Counters, Outside};
 use session::{Heard, Session};
 
 /// One read of the channel. What a guest sends beyond it is dropped.
@@ -29,6 +32,8 @@ const INBOX_BYTES: usize = 64 * 1024;
 const PAUSE: Duration = Duration::from_millis(250);
 /// How long a guest may take to read a ping.
 const SEND_WITHIN: Duration = Duration::from_secs(5);
+/// A guest whose last report is older has stopped reporting.
+const SILENT_AFTER: Duration = Duration::from_secs(30);
 const LONGEST_VERSION: usize = 32;
 
 /// What is known of a guest. The task that listens to it ends when this is dropped.
@@ -44,6 +49,9 @@ struct Known {
     version: String,
     latest: Option<(Instant, Report)>,
     history: History,
+    counters: Option<(Instant, Counters)>,
+    outside: Outside,
+    current: Option<Usage>,
 }
 
 impl Telemetry {
@@ -56,6 +64,9 @@ impl Telemetry {
             version: String::new(),
             latest: None,
             history: History::default(),
+            counters: None,
+            outside: Outside::default(),
+            current: None,
         }));
         let (alive, released) = oneshot::channel();
         let listener = Listener {
@@ -69,39 +80,62 @@ impl Telemetry {
         Ok(Self { known, _alive: alive })
     }
 
+    /// Notes what the QEMU of this guest has used since the last call.
+    pub fn sample(&self, pid: i32, vcpus: u32, memory_mb: u64) {
+        let Some(counters) = Counters::of(pid) else { return };
+        let (mut known, now) = (self.known.lock(), Instant::now());
+        let Some((at, before)) = known.counters.replace((now, counters)) else {
+            return;
+        };
+        known.outside = counters.since(before, now - at, vcpus, memory_mb);
+        if known.latest.as_ref().is_none_or(|(at, _)| now - *at > SILENT_AFTER) {
+            let used = usage_from(known.outside);
+            known.note(used);
+        }
+    }
+
     /// The latest report; `None` if there was none.
     pub fn latest(&self) -> Option<message::Telemetry> {
+        Some(self.current()).filter(|shown| shown.latest.is_some())
+    }
+
+    /// What is known of the last seconds, with or without a report.
+    pub fn current(&self) -> message::Telemetry {
         self.known.lock().shown()
     }
 
-    /// The latest report, with the averages of the last month.
-    pub fn with_history(&self) -> Option<message::Telemetry> {
+    /// The same, with the averages of the last month.
+    pub fn with_history(&self) -> message::Telemetry {
         let known = self.known.lock();
-        let history = known.history.periods(known.since.elapsed().as_secs());
-        Some(message::Telemetry {
-            history,
-            ..known.shown()?
-        })
+        message::Telemetry {
+            history: known.history.periods(known.since.elapsed().as_secs()),
+            ..known.shown()
+        }
     }
 }
 
 impl Known {
-    fn shown(&self) -> Option<message::Telemetry> {
-        let (at, report) = self.latest.as_ref()?;
-        Some(message::Telemetry {
-            latest: Some(report.clone()),
-            age_ms: u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX),
+    fn shown(&self) -> message::Telemetry {
+        let age = self.latest.as_ref().map(|(at, _)| at.elapsed()).unwrap_or_default();
+        message::Telemetry {
+            latest: self.latest.as_ref().map(|(_, report)| report.clone()),
+            age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
             agent_version: self.version.clone(),
             history: Vec::new(),
-        })
+            current: self.current.map(|used| period(0, 0, &used, 0)),
+        }
+    }
+
+    fn note(&mut self, used: Usage) {
+        self.history.note(self.since.elapsed().as_secs(), used);
+        self.current = Some(used);
     }
 
     fn learn(&mut self, report: Report) {
         let report = message::bounded(report);
         let now = Instant::now();
         let before = self.latest.as_ref().map(|(at, report)| (report, now - *at));
-        let used = usage(&report, before);
-        self.history.note(self.since.elapsed().as_secs(), used);
+        self.note(usage(&report, before, self.outside));
         self.latest = Some((now, report));
     }
 }

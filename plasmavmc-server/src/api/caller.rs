@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use plasmavmc_core::scope::Scope;
-use plasmavmc_types::Role;
+use plasmavmc_core::stored::Login;
+use plasmavmc_types::{Role, TokenId};
 use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
 
@@ -19,6 +20,20 @@ pub struct Identity {
     pub who: String,
     pub role: Role,
     pub scope: Scope,
+}
+
+/// An extension of the requests of a browser: its login.
+#[derive(Debug, Clone)]
+pub struct Browser {
+    pub id: TokenId,
+    pub login: Login,
+}
+
+impl Browser {
+    /// The cookie with one half of the login's secret.
+    pub fn cookie(id: &TokenId) -> String {
+        format!("plasmavmc-{id}")
+    }
 }
 
 /// An extension of the answer to a call that may change something, and has only read this time.

@@ -16,14 +16,14 @@ use plasmavmc_proto::api::{
 };
 use plasmavmc_proto::api::{
     ConnectRequest, ConsoleInput, ConsoleOutput, CreateImageRequest, DeleteVolumeRequest, DeleteVolumeResponse,
-    GetVmTelemetryRequest, ListVolumesRequest, ListVolumesResponse, Operation, PullImageRequest, agent,
+    GetVmTelemetryRequest, ListVolumesRequest, ListVolumesResponse, Operation, PullImageRequest, VmUsages, agent,
 };
 use plasmavmc_proto::node::node_client::NodeClient;
 use plasmavmc_proto::node::node_server::Node;
 use plasmavmc_proto::node::{
     AuthorityRequest, AuthorityResponse, DescribeMachineRequest, DescribeMachineResponse, FetchImageRequest,
-    FetchImageResponse, FindCopyRequest, FindCopyResponse, ListeningRequest, ListeningResponse, Memory,
-    OpenReplicaRequest, OpenReplicaResponse,
+    FetchImageResponse, FindCopyRequest, FindCopyResponse, ListUsageRequest, ListeningRequest, ListeningResponse,
+    Memory, OpenReplicaRequest, OpenReplicaResponse,
 };
 use plasmavmc_types::{Address, CopiesEpoch, HostId, PowerWanted, VmId};
 use tokio::sync::mpsc;
@@ -501,7 +501,11 @@ impl Node for NodeService {
             .backend
             .cache
             .read(|view| self.place.backend.find_vm(view, id))?;
-        Ok(Response::new(telemetry::here(&self.place, vm, id)?))
+        Ok(Response::new(telemetry::here(&self.place, vm, request.get_ref())?))
+    }
+
+    async fn list_usage(&self, _: Request<ListUsageRequest>) -> Result<Response<VmUsages>, Status> {
+        Ok(Response::new(telemetry::usages_here(&self.place)))
     }
 
     async fn listening(&self, _: Request<ListeningRequest>) -> Result<Response<ListeningResponse>, Status> {
@@ -509,6 +513,7 @@ impl Node for NodeService {
         Ok(Response::new(ListeningResponse {
             cluster_id: member.cluster_id().to_owned(),
             since_revision: self.place.backend.cache.listens_since(),
+            now_ms: crate::clock::wall_ms(),
         }))
     }
 }

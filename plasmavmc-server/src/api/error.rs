@@ -142,6 +142,10 @@ pub enum ApiError {
     LoginOfHost,
     #[error("this login has expired: 'plasmavmc user add' on a host prints the line for a new one")]
     LoginExpired,
+    #[error(transparent)]
+    Browser(#[from] BrowserError),
+    #[error("{0}")]
+    AlertNotSent(String),
     #[error(
         "{who} may not do this: it needs the role {needed}, and {who} has {role}. {}",
         way_to(*needed, who)
@@ -414,7 +418,7 @@ impl ApiError {
             ApiError::NotInACluster => (Code::FailedPrecondition, "NOT_IN_A_CLUSTER"),
             ApiError::Starting => (Code::Unavailable, "STARTING"),
             ApiError::Invalid(_) | ApiError::Field { .. } => (Code::InvalidArgument, "INVALID_ARGUMENT"),
-            ApiError::VmNotFound(_) => (Code::NotFound, "VM_NOT_FOUND"),
+            ApiError::VmNotFound(_) | ApiError::RequestOutlived(_) => (Code::NotFound, "VM_NOT_FOUND"),
             ApiError::HostNotFound(_) => (Code::NotFound, "HOST_NOT_FOUND"),
             ApiError::OperationNotFound(_) => (Code::NotFound, "OPERATION_NOT_FOUND"),
             ApiError::NetworkNotFound(_) => (Code::NotFound, "NETWORK_NOT_FOUND"),
@@ -424,7 +428,6 @@ impl ApiError {
             ApiError::NetworkInUse { .. } => (Code::FailedPrecondition, "NETWORK_IN_USE"),
             ApiError::VmidTaken(_) => (Code::AlreadyExists, "VMID_TAKEN"),
             ApiError::RequestIdReused(_) => (Code::AlreadyExists, "REQUEST_ID_REUSED"),
-            ApiError::RequestOutlived(_) => (Code::NotFound, "VM_NOT_FOUND"),
             ApiError::StaleGeneration { .. } => (Code::Aborted, "STALE_GENERATION"),
             ApiError::Rejected(rejection) => (code_of(rejection.code.number()), rejection.reason),
             ApiError::OperationEnded(operation) => match error_of(operation) {
@@ -452,12 +455,13 @@ impl ApiError {
             ApiError::LoginRefused => (Code::Unauthenticated, "LOGIN_REFUSED"),
             ApiError::LoginOfHost => (Code::Unauthenticated, "LOGIN_OF_HOST"),
             ApiError::LoginExpired => (Code::Unauthenticated, "LOGIN_EXPIRED"),
+            ApiError::Browser(error) => error.row(),
+            ApiError::AlertNotSent(_) => (Code::FailedPrecondition, "ALERT_NOT_SENT"),
             ApiError::RoleTooLow { .. } => (Code::PermissionDenied, "ROLE_TOO_LOW"),
             ApiError::NeedsAdmin(_) => (Code::PermissionDenied, "NEEDS_ADMIN"),
             ApiError::NeedsFullView(_) => (Code::PermissionDenied, "NEEDS_FULL_VIEW"),
             ApiError::UserNotFound(_) => (Code::NotFound, "USER_NOT_FOUND"),
-            ApiError::UserNameTaken(_) => (Code::AlreadyExists, "NAME_TAKEN"),
-            ApiError::ImageNameTaken { .. } => (Code::AlreadyExists, "NAME_TAKEN"),
+            ApiError::UserNameTaken(_) | ApiError::ImageNameTaken { .. } => (Code::AlreadyExists, "NAME_TAKEN"),
             ApiError::ImageNotFound(_) => (Code::NotFound, "IMAGE_NOT_FOUND"),
             ApiError::NoOffer { .. } => (Code::NotFound, "IMAGE_UNKNOWN"),
             ApiError::Guest { code, reason, .. } | ApiError::Pull { code, reason, .. } => (*code, reason),
@@ -516,6 +520,30 @@ impl ApiError {
 
 fn code_of(number: u32) -> Code {
     i32::try_from(number).map_or(Code::Unknown, Code::from_i32)
+}
+
+/// Why a browser is not logged in.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum BrowserError {
+    #[error("your login has ended: log in again")]
+    Ended,
+    #[error("this link was used already, or has expired: 'plasmavmc login --web' prints a new one")]
+    LinkRefused,
+    #[error("the name or the password is wrong")]
+    WrongPassword,
+    #[error("too many passwords came from your address: try again in a minute")]
+    TooManyPasswords,
+}
+
+impl BrowserError {
+    fn row(self) -> (Code, &'static str) {
+        match self {
+            Self::Ended => (Code::Unauthenticated, "LOGIN_ENDED"),
+            Self::LinkRefused => (Code::Unauthenticated, "LINK_REFUSED"),
+            Self::WrongPassword => (Code::Unauthenticated, "WRONG_PASSWORD"),
+            Self::TooManyPasswords => (Code::PermissionDenied, "TOO_MANY_PASSWORDS"),
+        }
+    }
 }
 
 impl From<ApiError> for Status {

@@ -28,6 +28,8 @@ const QUEUE: usize = 1024;
 /// A client that reads nothing for this long counts as gone.
 const SEND_WITHIN: Duration = Duration::from_secs(30);
 
+const ALL_CALLERS: &str = "*";
+
 type Outcome = Result<api::Event, Status>;
 
 pub(super) async fn watch(
@@ -166,7 +168,7 @@ impl Teller {
             && self.vm.is_none_or(|vm| event.vm == Some(vm))
             && self.host.is_none_or(|host| event.host == Some(host));
         let is_shown = match &event.by {
-            Some(by) => self.sees_callers && (self.by.is_empty() || self.by == *by),
+            Some(by) => self.sees_callers && (["", ALL_CALLERS, by].contains(&self.by.as_str())),
             None => self.by.is_empty(),
         };
         (is_meant && is_shown).then(|| api::Event {
@@ -206,6 +208,7 @@ fn at_ms(change: &Change) -> Option<u64> {
     let written = match (&change.before, &change.after) {
         (None, Some(Entry::VmRecord(_, record))) => record.created_at_ms(),
         (_, Some(Entry::Operation(_, operation))) => operation.updated_at_ms,
+        (_, Some(Entry::Job(_, job))) => job.updated_at_ms,
         (_, Some(Entry::Decision(_, decision))) => decision.at_ms,
         (_, Some(Entry::Audit(_, record))) => record.at_ms,
         // With the same state, `since_ms` is older than this change: another field has changed.

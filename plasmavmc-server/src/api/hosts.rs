@@ -21,7 +21,7 @@ use super::{Api, find_host, show};
 use crate::clock::wall_ms;
 use crate::store::{ClusterConfig, Key, TheCluster, Transaction};
 
-pub(super) async fn list(backend: &Backend, stale: bool) -> Result<ListHostsResponse, ApiError> {
+pub async fn list(backend: &Backend, stale: bool) -> Result<ListHostsResponse, ApiError> {
     if !stale {
         backend.catch_up().await?;
     }

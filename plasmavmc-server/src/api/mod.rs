@@ -10,6 +10,7 @@
 //!   show        what clients see of VMs, hosts and operations
 //!   history     what changed between two revisions, for streams that resume
 //!   vms, operations, hosts, networks, images, volumes, users, events, console, connect    the services, call by call
+//!   logins      passwords, and the logins of browsers;  alerts: where the cluster reports problems
 //!   upgrade     passes a package on to the host that is to install it
 //!   environments    objects that are declared together: the plan, and how it is carried out
 //!   authority   takes a new key of the cluster
@@ -19,6 +20,7 @@
 //! Must never: write without comparing the revision that the decision was based on, carry out a repeated request twice,
 //! or keep a caller waiting beyond its deadline.
 
+mod alerts;
 pub(crate) mod authority;
 mod backend;
 pub(crate) mod caller;
@@ -30,15 +32,16 @@ mod events;
 pub(crate) mod exposed;
 mod guest;
 mod history;
-mod hosts;
+pub(crate) mod hosts;
 mod images;
+mod logins;
 mod networks;
 mod numbers;
 pub(crate) mod one_line;
-mod operations;
+pub(crate) mod operations;
 pub(crate) mod requests;
 mod seen;
-mod show;
+pub(crate) mod show;
 pub(crate) mod telemetry;
 mod upgrade;
 mod users;
@@ -61,7 +64,7 @@ use crate::store::CommitLatency;
 
 pub use backend::Backend;
 pub use console::NodeService;
-pub use error::{ApiError, ClusterError, DOMAIN, TokenError};
+pub use error::{ApiError, BrowserError, ClusterError, DOMAIN, TokenError};
 pub use networks::free_private;
 
 /// This server as a member of a cluster.
@@ -86,14 +89,25 @@ pub struct Member {
 }
 
 impl Member {
-    /// One line that leads to this cluster, with a secret of a host or a person. It names this server first.
-    pub fn invitation(&self, id: String, secret: Secret) -> Result<Invitation, ApiError> {
-        let servers: Vec<Address> = self.backend.cache.read(|view| {
+    /// The fingerprint of the cluster's key. Not to be called while the cache is read: others take the two locks in the
+    /// opposite order.
+    pub fn authority(&self) -> String {
+        self.keys.lock().shown().to_string()
+    }
+
+    /// Where clients reach the servers, first this one.
+    pub fn servers(&self) -> Vec<Address> {
+        self.backend.cache.read(|view| {
             let mut records: Vec<&HostRecord> = view.host_records().collect();
             records.sort_by_key(|record| record.id() != self.backend.host);
             let addresses = records.into_iter().flat_map(HostRecord::addresses);
             addresses.cloned().collect()
-        });
+        })
+    }
+
+    /// One line that leads to this cluster, with a secret of a host or a person.
+    pub fn invitation(&self, id: String, secret: Secret) -> Result<Invitation, ApiError> {
+        let servers = self.servers();
         if servers.is_empty() {
             return Err(ApiError::Starting);
         }
@@ -139,11 +153,15 @@ pub fn member_of(membership: &MembershipWatch) -> Result<Arc<Member>, ApiError> 
 #[derive(Debug, Clone)]
 pub struct Api {
     membership: MembershipWatch,
+    passwords: logins::Passwords,
 }
 
 impl Api {
     pub fn new(membership: MembershipWatch) -> Self {
-        Self { membership }
+        Self {
+            membership,
+            passwords: logins::Passwords::default(),
+        }
     }
 
     fn place(&self) -> Result<Arc<Member>, ApiError> {

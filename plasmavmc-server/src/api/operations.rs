@@ -49,6 +49,11 @@ pub(super) async fn list(
     request: ListOperationsRequest,
 ) -> Result<ListOperationsResponse, ApiError> {
     backend.catch_up().await?;
+    known(backend, &request)
+}
+
+/// The operations that this server knows of.
+pub fn known(backend: &Backend, request: &ListOperationsRequest) -> Result<ListOperationsResponse, ApiError> {
     let size = match request.page_size {
         0 => PAGE,
         size => size.min(PAGE),

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use futures::future::join_all;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_proto::api::GetVmTelemetryRequest;
 use plasmavmc_proto::api::agent::Telemetry;
-use plasmavmc_types::VmId;
+use plasmavmc_proto::api::{GetVmTelemetryRequest, VmUsages};
+use plasmavmc_proto::node::ListUsageRequest;
+use plasmavmc_types::{Address, VmId};
 use prost::Message;
 use tonic::Code;
 
@@ -13,16 +15,21 @@ use super::Member;
 use super::backend::Backend;
 use super::console::find_owner;
 use super::error::ApiError;
-use crate::peers::ask;
+use crate::peers::{Server, ask, hosts};
 
 /// The other server answers from its memory.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
 
 /// The reports of a VM, wherever it runs.
-pub async fn anywhere(place: &Member, backend: &Backend, vm: &str) -> Result<Telemetry, ApiError> {
+pub async fn anywhere(
+    place: &Member,
+    backend: &Backend,
+    request: &GetVmTelemetryRequest,
+) -> Result<Telemetry, ApiError> {
+    let vm = &request.id;
     let owner = find_owner(place, backend, vm, no_telemetry).await?;
     if owner.host == place.backend.host {
-        return here(place, owner.vm, vm);
+        return here(place, owner.vm, request);
     }
     let unreachable = |why: &str| ApiError::HostUnreachable {
         host: owner.name.clone(),
@@ -31,7 +38,7 @@ pub async fn anywhere(place: &Member, backend: &Backend, vm: &str) -> Result<Tel
     let address = owner.address.as_ref();
     let address = address.ok_or_else(|| unreachable("it has no address in the cluster"))?;
     let id = owner.vm.to_string();
-    let request = GetVmTelemetryRequest { id };
+    let request = GetVmTelemetryRequest { id, ..*request };
     let answer = ask(&place.tls.connects, address, ANSWERS_WITHIN, |mut server| async move {
         server.get_vm_telemetry(request).await
     });
@@ -41,10 +48,46 @@ pub async fn anywhere(place: &Member, backend: &Backend, vm: &str) -> Result<Tel
     })
 }
 
-/// The reports of a VM on this host. `called` is its name for the caller.
-pub fn here(place: &Member, vm: VmId, called: &str) -> Result<Telemetry, ApiError> {
-    let known = place.consoles.telemetry(vm, |telemetry| telemetry.with_history());
-    known.map(|known| shown(&known)).ok_or_else(|| silent(called))
+/// The reports of a VM on this host.
+pub fn here(place: &Member, vm: VmId, request: &GetVmTelemetryRequest) -> Result<Telemetry, ApiError> {
+    let known = place.consoles.telemetry(vm, |telemetry| Some(telemetry.with_history()));
+    let known = known.filter(|known| request.from_host || known.latest.is_some());
+    known.map(|known| shown(&known)).ok_or_else(|| silent(&request.id))
+}
+
+/// What the VMs on this host use now.
+pub fn usages_here(place: &Member) -> VmUsages {
+    let usage = |vm: VmId| Some((vm.to_string(), current(place, vm)?.current?));
+    VmUsages {
+        vms: place.consoles.vms().into_iter().filter_map(usage).collect(),
+    }
+}
+
+/// The same of all hosts that answer.
+pub async fn usages(place: &Member) -> VmUsages {
+    let others: Vec<Address> = place.backend.cache.read(|view| {
+        let others = hosts(view).filter(|(id, ..)| *id != place.backend.host);
+        others.map(|(.., address)| address.clone()).collect()
+    });
+    let call = |mut server: Server| async move { server.list_usage(ListUsageRequest {}).await };
+    let asked = others
+        .iter()
+        .map(|address| ask(&place.tls.connects, address, ANSWERS_WITHIN, call));
+    let mut all = usages_here(place);
+    all.vms.extend(
+        join_all(asked)
+            .await
+            .into_iter()
+            .flatten()
+            .flat_map(|usages| usages.vms),
+    );
+    all
+}
+
+fn current(place: &Member, vm: VmId) -> Option<Telemetry> {
+    place
+        .consoles
+        .telemetry(vm, |telemetry| Some(shown(&telemetry.current())))
 }
 
 /// The latest report of a VM, if it runs on this host.
@@ -53,14 +96,14 @@ pub fn latest(place: &Member, vm: VmId) -> Option<Telemetry> {
     Some(shown(&known))
 }
 
-/// The latest reports of all VMs on this host, with their names.
+/// What is known of all VMs on this host, with their names.
 pub fn all_here(place: &Member) -> Vec<(String, Telemetry)> {
     let name = |view: &ClusterView, vm: VmId| {
         let record = view.vms.get(&vm)?.record.as_ref()?;
         Some(record.value.spec().name.to_string())
     };
     let vms = place.consoles.vms().into_iter();
-    vms.filter_map(|vm| Some((place.backend.cache.read(|view| name(view, vm))?, latest(place, vm)?)))
+    vms.filter_map(|vm| Some((place.backend.cache.read(|view| name(view, vm))?, current(place, vm)?)))
         .collect()
 }
 

@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status};
 
 use super::caller::Identity;
 use super::error::ApiError;
-use super::{Api, Member, authority};
+use super::{Api, Member, authority, logins};
 use crate::clock::wall_ms;
 use crate::store::{Entry, Key, TheCluster, Transaction, User};
 
@@ -28,6 +28,7 @@ fn shown(name: &UserName, user: &User) -> api::User {
         created_at_ms: user.created_at_ms,
         expires_at_ms: user.expires_at_ms,
         only: user.only.as_ref().map(shown_limits),
+        has_password: user.password_hash.is_some(),
     }
 }
 
@@ -76,6 +77,7 @@ async fn create(place: &Member, request: &CreateUserRequest) -> Result<CreateUse
     let secret = Secret::generate();
     let created_at_ms = wall_ms();
     let user = User {
+        password_hash: None,
         role,
         secret_sha256: secret.hash(),
         created_at_ms,
@@ -138,11 +140,43 @@ impl UserService for Api {
                 known.value.only.as_ref().map(shown_limits)
             }),
         };
+        let has_password = self.place().is_ok_and(|place| {
+            place.backend.cache.read(|view| {
+                let user = UserName::new(identity.who.as_str())
+                    .ok()
+                    .and_then(|name| view.users.get(&name));
+                user.is_some_and(|user| user.value.password_hash.is_some())
+            })
+        });
         Ok(Response::new(WhoAmIResponse {
+            has_password,
             name: identity.who.clone(),
             role: api::Role::from(identity.role).into(),
             only,
         }))
+    }
+
+    async fn set_password(
+        &self,
+        request: Request<api::SetPasswordRequest>,
+    ) -> Result<Response<api::SetPasswordResponse>, Status> {
+        logins::set_password(&*self.place()?, &self.passwords, &request).await?;
+        Ok(Response::new(api::SetPasswordResponse {}))
+    }
+
+    async fn create_login_link(
+        &self,
+        request: Request<api::CreateLoginLinkRequest>,
+    ) -> Result<Response<api::LoginLink>, Status> {
+        Ok(Response::new(logins::create_link(&*self.place()?, &request).await?))
+    }
+
+    async fn log_in(&self, request: Request<api::LogInRequest>) -> Result<Response<api::LogInResponse>, Status> {
+        Ok(logins::log_in(&*self.place()?, &self.passwords, &request).await?)
+    }
+
+    async fn log_out(&self, request: Request<api::LogOutRequest>) -> Result<Response<api::LogOutResponse>, Status> {
+        Ok(logins::log_out(&*self.place()?, &request).await?)
     }
 }
 
@@ -154,6 +188,7 @@ mod tests {
     #[test]
     fn nobody_is_invited_while_the_key_of_the_cluster_is_replaced() {
         let user = User {
+            password_hash: None,
             role: Role::Viewer,
             secret_sha256: [1; 32],
             created_at_ms: 1,

@@ -37,6 +37,7 @@ use super::identity::{HostIdentity, IdentityError};
 use super::presence::Presence;
 use super::reach::Peers;
 use super::{leadership, rotate};
+use crate::alerts::Alerter;
 use crate::api::{ApiError, Backend, Member, NodeService, environments, exposed};
 use crate::config::{Config, PoolKind};
 use crate::control::{Controller, Others};
@@ -211,6 +212,14 @@ impl Starter {
             tls,
         });
         let rekeying = tokio::spawn(rotate::follow(Arc::clone(&place), [members, clients]));
+        let alerter = Alerter {
+            host: place.backend.host,
+            kv: Arc::clone(&place.backend.kv),
+            cache: place.backend.cache.clone(),
+            leadership: joined.leadership.clone(),
+            tls: Arc::clone(&place.tls.connects),
+        };
+        tokio::spawn(stop_controller.clone().run_until_cancelled_owned(alerter.run()));
         let exposing = agent.as_ref().map(|agent| {
             let listen = self.config.server.listen.clone();
             exposed::keep_open(Arc::clone(&place), listen, agent.port_warnings())

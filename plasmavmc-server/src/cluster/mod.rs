@@ -20,6 +20,7 @@ mod enrolment;
 pub mod identity;
 mod leadership;
 mod member;
+mod overview;
 mod presence;
 mod reach;
 mod records;

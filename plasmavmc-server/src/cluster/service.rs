@@ -12,12 +12,14 @@ use plasmavmc_identity::Invitation;
 use plasmavmc_proto::api::cluster_service_server::ClusterService as Calls;
 use plasmavmc_proto::api::{
     AdmitRequest, AdmitResponse, BackupRequest, BackupResponse, ClusterStatus, ClusterStatusRequest,
-    CreateTokenRequest, CreateTokenResponse, InitRequest, JoinRequest, RemoveHostRequest, RotateAuthorityRequest,
-    RotateAuthorityResponse, SetSshKeysRequest, SetSshKeysResponse, SetTimingsRequest, SetTimingsResponse,
+    CreateTokenRequest, CreateTokenResponse, InitRequest, JoinRequest, Overview, RemoveHostRequest,
+    RotateAuthorityRequest, RotateAuthorityResponse, SetSshKeysRequest, SetSshKeysResponse, SetTimingsRequest,
+    SetTimingsResponse, WatchOverviewRequest,
 };
 use tonic::{Request, Response, Status};
 
 use super::enrolment::Enrolment;
+use super::overview::Overviews;
 use super::{admit, remove, rotate, ssh_keys, status, timings, tokens};
 use crate::api::caller::{Caller, OnlyRead, scope_of};
 use crate::api::{ApiError, Member, MembershipWatch, member_of};
@@ -27,12 +29,17 @@ use crate::api::{ApiError, Member, MembershipWatch, member_of};
 pub struct ClusterService {
     enrolment: Arc<Enrolment>,
     membership: MembershipWatch,
+    overviews: Overviews,
 }
 
 impl ClusterService {
     pub fn new(enrolment: Arc<Enrolment>) -> Self {
         let membership = enrolment.membership();
-        Self { enrolment, membership }
+        Self {
+            enrolment,
+            membership,
+            overviews: Overviews::default(),
+        }
     }
 
     fn place(&self) -> Result<Arc<Member>, ApiError> {
@@ -45,6 +52,20 @@ impl Calls for ClusterService {
     async fn status(&self, request: Request<ClusterStatusRequest>) -> Result<Response<ClusterStatus>, Status> {
         let scope = scope_of(&request);
         Ok(Response::new(status::status(&*self.place()?, &scope).await?))
+    }
+
+    type WatchOverviewStream = BoxStream<'static, Result<Overview, Status>>;
+
+    async fn watch_overview(
+        &self,
+        request: Request<WatchOverviewRequest>,
+    ) -> Result<Response<Self::WatchOverviewStream>, Status> {
+        let (place, role) = (self.place()?, Caller::of(&request).role);
+        let backend = place.backend.clone().seen_by(scope_of(&request));
+        let messages = self
+            .overviews
+            .watch(place, backend.called_by(request.remote_addr()), role)?;
+        Ok(Response::new(messages))
     }
 
     async fn init(&self, _: Request<InitRequest>) -> Result<Response<ClusterStatus>, Status> {

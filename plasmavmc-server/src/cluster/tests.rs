@@ -99,6 +99,7 @@ async fn a_host_with_an_invitation_gets_the_keys_of_the_cluster_and_others_get_n
     let refused = second.refused(&guessed).await;
     assert!(refused.contains("not one of this cluster"), "{refused}");
     let user = User {
+        password_hash: None,
         role: Role::Admin,
         secret_sha256: invitation.secret.hash(),
         created_at_ms: 1,

@@ -1,4 +1,4 @@
-//! Deletes old decisions, requests, tokens and audit records, which no plan covers.
+//! Deletes old decisions, requests, tokens, logins and audit records, which no plan covers.
 //!
 //! Nothing depends on its success: what is not deleted now is deleted later. While there is more to delete than fits
 //! into one transaction, it continues at the next step, so that it keeps up.
@@ -78,7 +78,12 @@ fn old_tokens(view: &ClusterView, now_ms: u64) -> Old {
     let tokens = view.tokens.iter();
     let expired = tokens.filter(|(_, token)| token.value.expires_at_ms.saturating_add(TOKENS_KEPT_MS) < now_ms);
     let old = expired.map(|(id, token)| (Key::Token(id.clone()), token.revision));
-    old.take(AT_ONCE).collect()
+    let logins = view
+        .logins
+        .iter()
+        .filter(|(_, login)| login.value.expires_at_ms < now_ms);
+    let logins = logins.map(|(id, login)| (Key::Login(id.clone()), login.revision));
+    old.chain(logins).take(AT_ONCE).collect()
 }
 
 fn old_calls(view: &ClusterView) -> Old {

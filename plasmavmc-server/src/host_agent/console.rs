@@ -17,9 +17,13 @@ use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::telemetry::Telemetry;
 use plasmavmc_types::VmId;
 use tokio::net::UnixStream;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 
 /// Timeout for guests that do not read their console.
 const TYPE_WITHIN: Duration = Duration::from_secs(5);
+const SAMPLE_EVERY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
 pub enum ConsoleError {
@@ -101,6 +105,28 @@ impl ConsoleHub {
     pub fn telemetry<T>(&self, vm: VmId, read: impl FnOnce(&Telemetry) -> Option<T>) -> Option<T> {
         let machine = self.machines.lock().get(&vm).cloned()?;
         read(&machine.channels().telemetry)
+    }
+
+    /// Consoles with a task that notes what each QEMU uses, until `stop`.
+    pub(super) fn sampling(stop: CancellationToken) -> Self {
+        let hub = Self::default();
+        tokio::spawn(hub.clone().sample(stop));
+        hub
+    }
+
+    async fn sample(self, stop: CancellationToken) {
+        while stop.run_until_cancelled(sleep(SAMPLE_EVERY)).await.is_some() {
+            let machines: Vec<Machine> = self.machines.lock().values().cloned().collect();
+            // The kernel may block a reader while a process changes its memory map.
+            let sampled = spawn_blocking(move || {
+                for machine in machines {
+                    let state = machine.state().borrow().clone();
+                    let telemetry = &machine.channels().telemetry;
+                    telemetry.sample(state.pid, state.spec.vcpus, state.spec.memory_mb);
+                }
+            });
+            stop.run_until_cancelled(sampled).await;
+        }
     }
 
     /// The VMs that run on this host.

@@ -218,7 +218,7 @@ impl HostAgent {
             stop: stop.clone(),
             complained: None,
         };
-        let consoles = ConsoleHub::default();
+        let consoles = ConsoleHub::sampling(stop.clone());
         let installer = Installer::new(provisioner.config.guest_agent.clone());
         let (vms, told) = Vms::new(vms::Parts {
             host,

@@ -3,11 +3,13 @@
 //! ```text
 //!   a certificate of the cluster               a host, admin
 //!   authorization: Bearer NAME.SECRET          a user, with its role
+//!   authorization: Browser KEY, and a cookie   whoever has logged in there, see `browser`
 //!   a socket of this machine, see `socket`     root, admin
 //! ```
 //! Must never: read a secret or a request that came from another machine without encryption; go on to the next line of
 //! the table when a secret is wrong; serve a method that has no line in the table below to anybody but admins.
 
+pub mod browser;
 mod socket;
 
 use std::future::pending;
@@ -16,7 +18,6 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
-use axum::response::Response;
 use chainfire::transport::Remote;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -36,6 +37,9 @@ use crate::store::User;
 
 /// How long to wait for a user who was created on another server a moment ago.
 const KNOWN_WITHIN: Duration = Duration::from_millis(500);
+
+/// A proxy that runs as root on a host must not make root of its visitors.
+pub const OF_PROXIES: [&str; 5] = ["forwarded", "x-forwarded-for", "x-forwarded-host", "x-real-ip", "via"];
 
 /// What a method needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,7 +63,7 @@ const TABLE: &[(&str, Needs, &[&str])] = &[
     (
         "plasmavmc.VmService",
         OPERATOR,
-        &["CreateVm", "CloneVm", "UpdateVm", "DeleteVm"],
+        &["CreateVm", "CloneVm", "UpdateVm", "PreviewVmUpdate", "DeleteVm"],
     ),
     (
         "plasmavmc.VmService",
@@ -120,7 +124,7 @@ const TABLE: &[(&str, Needs, &[&str])] = &[
     ),
     ("plasmavmc.VolumeService", VIEWER, &["ListVolumes"]),
     ("plasmavmc.VolumeService", ADMIN, &["DeleteVolume"]),
-    ("plasmavmc.ClusterService", VIEWER, &["Status"]),
+    ("plasmavmc.ClusterService", VIEWER, &["Status", "WatchOverview"]),
     (
         "plasmavmc.ClusterService",
         ADMIN,
@@ -140,7 +144,17 @@ const TABLE: &[(&str, Needs, &[&str])] = &[
         ADMIN,
         &["SendPackage", "InstallPackage", "GetPackage"],
     ),
-    ("plasmavmc.UserService", VIEWER, &["WhoAmI"]),
+    (
+        "plasmavmc.UserService",
+        VIEWER,
+        &["WhoAmI", "SetPassword", "CreateLoginLink", "LogOut"],
+    ),
+    ("plasmavmc.UserService", NOTHING, &["LogIn"]),
+    (
+        "plasmavmc.AlertService",
+        ADMIN,
+        &["GetAlerts", "SetAlerts", "TestAlerts"],
+    ),
     (
         "plasmavmc.UserService",
         ADMIN,
@@ -169,7 +183,7 @@ pub async fn admit(
     membership: &MembershipWatch,
     needs: Needs,
     remote: Option<Remote>,
-    login: Option<&HeaderValue>,
+    headers: &HeaderMap,
 ) -> Result<Option<Identity>, ApiError> {
     let remote = remote.ok_or_else(|| ApiError::Internal("a call has no connection".to_owned()))?;
     if !remote.is_encrypted && !is_local(&remote) {
@@ -179,7 +193,7 @@ pub async fn admit(
     let Needs::Role(needed) = needs else {
         return Ok(None);
     };
-    let identity = identify(membership, &remote, login).await?;
+    let identity = identify(membership, &remote, headers).await?;
     permit(&identity, needed)?;
     Ok(Some(identity))
 }
@@ -195,11 +209,9 @@ fn permit(identity: &Identity, needed: Role) -> Result<(), ApiError> {
     }
 }
 
-async fn identify(
-    membership: &MembershipWatch,
-    remote: &Remote,
-    login: Option<&HeaderValue>,
-) -> Result<Identity, ApiError> {
+async fn identify(membership: &MembershipWatch, remote: &Remote, headers: &HeaderMap) -> Result<Identity, ApiError> {
+    let login = browser::authorization(headers);
+    let login = login.as_ref();
     let admin = |who| Identity {
         who,
         role: Role::Admin,
@@ -212,6 +224,9 @@ async fn identify(
         }
         let name = place.map(|place| place.backend.cache.read(|view| view.host_name(host)));
         return Ok(admin(format!("host {}", name.unwrap_or_else(|_| host.to_string()))));
+    }
+    if let Some(key) = login.and_then(browser::Key::read) {
+        return key.identity(&*member_of(membership)?).await;
     }
     if let Some(login) = login {
         let backend = member_of(membership)?.backend.clone();
@@ -227,7 +242,8 @@ async fn identify(
             scope: Scope::of(&name, &user),
         });
     }
-    if !remote.is_encrypted && socket::is_trusted(remote).await {
+    let is_proxied = OF_PROXIES.iter().any(|name| headers.contains_key(*name));
+    if !remote.is_encrypted && !is_proxied && socket::is_trusted(remote).await {
         let name = member_of(membership).map(|place| {
             let backend = &place.backend;
             backend.cache.read(|view| view.host_name(backend.host))
@@ -238,7 +254,7 @@ async fn identify(
 }
 
 /// Whether the connection comes from this machine. The kernel drops packets from outside that have such a source.
-fn is_local(remote: &Remote) -> bool {
+pub fn is_local(remote: &Remote) -> bool {
     let ip = remote.address.ip().to_canonical();
     ip.is_loopback() || remote.local.is_some_and(|local| local.ip().to_canonical() == ip)
 }
@@ -286,10 +302,20 @@ fn check(user: &User, secret: &Secret, now_ms: u64) -> Result<(), ApiError> {
 }
 
 /// Ends a stream as soon as its user is deleted, replaced or expired. Hosts and root have no end.
-pub fn while_valid(membership: &MembershipWatch, login: Option<HeaderValue>, response: Response) -> Response {
-    let login = login.as_ref().and_then(read_login);
+pub fn while_valid(membership: &MembershipWatch, login: Option<&HeaderValue>, body: Body, side: Side) -> Body {
+    let until = |ended, body| {
+        Body::new(WhileValid {
+            body,
+            side,
+            ended: Some(ended),
+        })
+    };
+    if let (Some(key), Ok(place)) = (login.and_then(browser::Key::read), member_of(membership)) {
+        return until(key.ended(place).boxed(), body);
+    }
+    let login = login.and_then(read_login);
     let (Some((name, secret)), Ok(place)) = (login, member_of(membership)) else {
-        return response;
+        return body;
     };
     let backend = place.backend.clone();
     let ended = async move {
@@ -313,16 +339,19 @@ pub fn while_valid(membership: &MembershipWatch, login: Option<HeaderValue>, res
             () = expired => ApiError::LoginExpired,
         }
     };
-    response.map(|body| {
-        Body::new(WhileValid {
-            body,
-            ended: Some(ended.boxed()),
-        })
-    })
+    until(ended.boxed(), body)
+}
+
+/// Both end by themselves: a client that reads nothing could still type.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Side {
+    Request,
+    Response,
 }
 
 struct WhileValid {
     body: Body,
+    side: Side,
     /// `None`: it has ended.
     ended: Option<BoxFuture<'static, ApiError>>,
 }
@@ -339,6 +368,9 @@ impl HttpBody for WhileValid {
             return Pin::new(&mut self.body).poll_frame(cx);
         };
         self.ended = None;
+        if self.side == Side::Request {
+            return Poll::Ready(Some(Err(axum::Error::new(Status::from(error)))));
+        }
         let mut trailers = HeaderMap::new();
         let added = Status::from(error).add_header(&mut trailers);
         Poll::Ready(Some(

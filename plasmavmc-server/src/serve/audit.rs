@@ -112,7 +112,11 @@ impl Drop for Call {
 
 /// Whether a call is noted even if it is not refused: it may change something, enter a guest, or copy everything.
 pub fn is_noted(needs: Needs, path: &str) -> bool {
-    needs != Needs::Role(Role::Viewer) && path.starts_with("/plasmavmc.") && path != "/plasmavmc.UserService/ListUsers"
+    match path.rsplit('/').next().unwrap_or_default() {
+        "ListUsers" | "GetAlerts" | "PreviewVmUpdate" => false,
+        "SetPassword" | "CreateLoginLink" | "LogOut" => true,
+        _ => needs != Needs::Role(Role::Viewer) && path.starts_with("/plasmavmc."),
+    }
 }
 
 /// How a call ended. A stream may still fail later.

@@ -10,7 +10,7 @@ use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use chainfire::transport::Remote;
-use http::header::{AUTHORIZATION, CONTENT_TYPE};
+use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use plasmavmc_proto::convert::code::code_name;
 use plasmavmc_types::Role;
@@ -20,14 +20,14 @@ use tonic::{Code, Status};
 use tracing::Instrument;
 use uuid::Uuid;
 
-use super::access::{self, Needs};
+use super::access::{self, Needs, Side, browser};
 use super::arriving;
 use super::audit::{self, Audit, Field};
 use super::guests;
 use super::methods::{Method, Methods};
 use super::metrics::Metrics;
 use crate::api::caller::{Identity, OnlyRead};
-use crate::api::{ApiError, MembershipWatch, member_of, telemetry};
+use crate::api::{ApiError, BrowserError, MembershipWatch, member_of, telemetry};
 use crate::shares::Stock;
 
 /// Callers may send an id of their own, which then appears in the log.
@@ -57,6 +57,22 @@ impl Calls {
         }
     }
 
+    /// Tells the service who calls. Returns the login, if the call depends on it.
+    fn introduce(
+        &self,
+        caller: Option<Identity>,
+        login: Option<HeaderValue>,
+        request: &mut Request,
+    ) -> Result<Option<HeaderValue>, ApiError> {
+        let Some(caller) = caller else { return Ok(None) };
+        request.extensions_mut().insert(caller);
+        if let Some(key) = login.as_ref().and_then(browser::Key::read) {
+            let (_, browser) = key.find(&*member_of(&self.membership)?).ok_or(BrowserError::Ended)?;
+            request.extensions_mut().insert(browser);
+        }
+        Ok(login)
+    }
+
     /// Gives the request a deadline for its arrival, unless it is a stream.
     fn bounded(&self, method: Option<Method>, request: Request) -> Request {
         if method.is_some_and(|method| method.takes_stream) {
@@ -84,27 +100,25 @@ pub async fn around(State(calls): State<Calls>, mut request: Request, next: Next
     let ip = ip_of(remote.as_ref());
     // Whoever shows a certificate is a host, and needs no login.
     let is_host = remote.as_ref().is_some_and(|remote| remote.certificate.is_some());
-    let login = request.headers().get(AUTHORIZATION).filter(|_| !is_host).cloned();
-    let admitted = access::admit(&calls.membership, needs, remote, login.as_ref()).await;
+    let login = browser::authorization(request.headers()).filter(|_| !is_host);
+    let admitted = access::admit(&calls.membership, needs, remote, request.headers()).await;
     let who = who(&admitted).to_owned();
     let span = tracing::info_span!("call", id = %id, method = %name, %who, %from, object = tracing::field::Empty);
     let object = method.map_or(Field::Nowhere, |method| method.object);
     let mut call = calls.audit.call(&who, ip, name, audit::is_noted(needs, name), object);
     request.extensions_mut().insert(call.target.clone());
-    let mut response = match admitted.and_then(|caller| calls.problem(method, &path).map_or(Ok(caller), Err)) {
+    let admitted = admitted.and_then(|caller| calls.problem(method, &path).map_or(Ok(caller), Err));
+    let mut response = match admitted.and_then(|caller| calls.introduce(caller, login, &mut request)) {
         Err(error @ ApiError::NoMethod(_)) => refusal(request.headers(), StatusCode::NOT_FOUND, error.into()),
         Err(error) => refusal(request.headers(), StatusCode::FORBIDDEN, error.into()),
-        Ok(caller) => {
-            let is_known = caller.is_some();
-            if let Some(caller) = caller {
-                request.extensions_mut().insert(caller);
-            }
-            let request = calls.bounded(method, request);
-            let response = next.run(request).instrument(span.clone()).await;
-            match is_known && method.is_some_and(|method| method.gives_stream) {
-                true => access::while_valid(&calls.membership, login, response),
-                false => response,
-            }
+        Ok(login) => {
+            let while_valid = |is_stream: fn(Method) -> bool, side, body| {
+                let login = login.as_ref().filter(|_| method.is_some_and(is_stream));
+                access::while_valid(&calls.membership, login, body, side)
+            };
+            let request = request.map(|body| while_valid(|method| method.takes_stream, Side::Request, body));
+            let response = next.run(calls.bounded(method, request)).instrument(span.clone()).await;
+            response.map(|body| while_valid(|method| method.gives_stream, Side::Response, body))
         }
     };
     let took = began.elapsed();
@@ -188,7 +202,7 @@ pub async fn metrics(
     let remote = remote.map(|Extension(remote)| remote);
     let ip = ip_of(remote.as_ref());
     let viewer = Needs::Role(Role::Viewer);
-    let admitted = access::admit(&calls.membership, viewer, remote, headers.get(AUTHORIZATION)).await;
+    let admitted = access::admit(&calls.membership, viewer, remote, &headers).await;
     let who = who(&admitted).to_owned();
     let refused = match admitted {
         // They name the VMs.

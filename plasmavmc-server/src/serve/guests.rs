@@ -37,6 +37,8 @@ struct Guests {
     disk: Ratio,
     received: Family<Guest, Counter>,
     sent: Family<Guest, Counter>,
+    /// What the web page shows, also of guests without an agent.
+    shown: [Ratio; 4],
 }
 
 impl Guests {
@@ -54,7 +56,30 @@ impl Guests {
                 &self.disk,
             ),
         ];
-        for (name, help, family) in ratios {
+        let [cpu, memory, read, written] = &self.shown;
+        let shown = [
+            (
+                "vm_cpu_ratio",
+                "Use of a VM's processors, by its agent or else by its host",
+                cpu,
+            ),
+            (
+                "vm_memory_ratio",
+                "Use of a VM's memory, by its agent or else by its host",
+                memory,
+            ),
+            (
+                "vm_read_bytes_per_second",
+                "What a VM reads from the disks of its host",
+                read,
+            ),
+            (
+                "vm_written_bytes_per_second",
+                "What a VM writes to the disks of its host",
+                written,
+            ),
+        ];
+        for (name, help, family) in ratios.into_iter().chain(shown) {
             registry.register(name, help, Family::clone(family));
         }
         let help = "Bytes that a guest's network cards have received";
@@ -65,10 +90,18 @@ impl Guests {
 
     fn note(&self, guests: Vec<(String, Telemetry)>) {
         for (vm, telemetry) in guests {
+            let guest = Guest { vm };
+            if let Some(now) = telemetry.current {
+                let [cpu, memory] =
+                    [now.cpu_permille, now.memory_permille].map(|permille| f64::from(permille) / 1000.0);
+                let values = [cpu, memory, now.read_bytes_per_s as f64, now.written_bytes_per_s as f64];
+                for (family, value) in self.shown.iter().zip(values) {
+                    family.get_or_create(&guest).set(value);
+                }
+            }
             let Some(report) = telemetry.latest.filter(|_| telemetry.age_ms < CURRENT_MS) else {
                 continue;
             };
-            let guest = Guest { vm };
             let set = |family: &Ratio, part: u64, whole: u64| {
                 if whole > 0 {
                     family.get_or_create(&guest).set(part as f64 / whole as f64);

@@ -6,7 +6,7 @@
 //!   methods    what the client port serves                  names      under which names it is called
 //!   access     who calls, and what each method needs
 //!   arriving   requests that are not complete yet              metrics    what is measured; guests: in VMs
-//!   audit      who did what
+//!   audit      who did what                                 page       the web page; sockets: its consoles
 //! ```
 //! A stop ends the client port (open watches are notified, running calls finish), the controller, the host agent (QEMUs
 //! keep running), then the store. What takes longer than two seconds is abandoned: nothing acknowledged is lost.
@@ -20,7 +20,9 @@ mod guests;
 mod methods;
 mod metrics;
 mod names;
+mod page;
 mod ports;
+mod sockets;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

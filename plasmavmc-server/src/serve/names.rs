@@ -56,12 +56,7 @@ impl Names {
 
     /// Why a call must be refused, if it must.
     fn problem(&self, request: &Request) -> Option<ApiError> {
-        let called = match (request.uri().authority(), request.headers().get(HOST)) {
-            (Some(authority), _) => Some(authority.to_string()),
-            (None, Some(host)) => Some(String::from_utf8_lossy(host.as_bytes()).into_owned()),
-            // Browsers always send a host name.
-            (None, None) => None,
-        };
+        let called = called(request);
         if let Some(called) = &called
             && !self.is_ours(called)
         {
@@ -81,6 +76,12 @@ impl Names {
         let is_address = host.starts_with('[') || host.parse::<Ipv4Addr>().is_ok();
         is_address || !host.contains('.') || is_private(&host) || self.0.contains(&host) || own_names().contains(&host)
     }
+}
+
+/// The name and port under which this server is called. Browsers always say it.
+pub fn called(request: &Request) -> Option<String> {
+    let host = || Some(String::from_utf8_lossy(request.headers().get(HOST)?.as_bytes()).into_owned());
+    request.uri().authority().map(ToString::to_string).or_else(host)
 }
 
 /// Answers only calls that use a name of this machine.

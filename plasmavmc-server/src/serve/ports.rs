@@ -1,13 +1,14 @@
-//! The client port: every public service, gRPC-web, health, reflection and `/metrics`.
+//! The client port: every public service, gRPC-web, health, reflection, `/metrics` and the web page.
 
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use axum::middleware::from_fn_with_state;
-use axum::routing::get;
+use axum::routing::{any, get};
 use chainfire::kv::{Consistency, GetAnswer, Key, Kv, KvError, RangeAnswer, RangeQuery, Txn, TxnAnswer, WatchStream};
 use chainfire::service::KvService;
 use plasmavmc_proto::api;
+use plasmavmc_proto::api::alert_service_server::AlertServiceServer;
 use plasmavmc_proto::api::cluster_service_server::ClusterServiceServer;
 use plasmavmc_proto::api::environment_service_server::EnvironmentServiceServer;
 use plasmavmc_proto::api::event_service_server::EventServiceServer;
@@ -34,6 +35,7 @@ use super::calls::{self, Calls};
 use super::methods::Methods;
 use super::metrics::Metrics;
 use super::names::{self, Names};
+use super::{page, sockets};
 use crate::api::{Api, MembershipWatch, member_of};
 use crate::cluster::ClusterService;
 use crate::shares::Stock;
@@ -58,7 +60,8 @@ pub struct ClientPort {
 /// This service also answers outside of a cluster.
 const CLUSTER: &str = <ClusterServiceServer<ClusterService> as NamedService>::NAME;
 
-const NAMES: [&str; 13] = [
+const NAMES: [&str; 14] = [
+    <AlertServiceServer<Api> as NamedService>::NAME,
     <VmServiceServer<Api> as NamedService>::NAME,
     <GuestServiceServer<Api> as NamedService>::NAME,
     <HostServiceServer<Api> as NamedService>::NAME,
@@ -102,17 +105,7 @@ impl ClientPort {
         let kv = Arc::new(MemberKv {
             membership: calls.membership.clone(),
         });
-        let routes = api::add_vm_service(Routes::default(), service.clone(), LARGEST_REQUEST);
-        let routes = api::add_guest_service(routes, service.clone(), LARGEST_REQUEST);
-        let routes = api::add_host_service(routes, service.clone(), LARGEST_REQUEST);
-        let routes = api::add_network_service(routes, service.clone(), LARGEST_REQUEST);
-        let routes = api::add_image_service(routes, service.clone(), LARGEST_REQUEST);
-        let routes = api::add_volume_service(routes, service.clone(), LARGEST_REQUEST);
-        let routes = api::add_operation_service(routes, service.clone(), LARGEST_REQUEST);
-        let routes = api::add_user_service(routes, service.clone(), LARGEST_REQUEST);
-        let routes = api::add_upgrade_service(routes, service.clone(), LARGEST_REQUEST);
-        let routes = api::add_environment_service(routes, service.clone(), LARGEST_ENVIRONMENT);
-        let routes = api::add_event_service(routes, service, LARGEST_REQUEST);
+        let routes = services(service);
         let routes = api::add_cluster_service(routes, Arc::new(cluster), LARGEST_REQUEST)
             .add_service(
                 KvService::new(kv, stop)
@@ -141,11 +134,29 @@ impl ClientPort {
         let grpc = axum::Router::new()
             .fallback_service(grpc)
             .layer(from_fn_with_state(calls.clone(), calls::around));
+        let page = from_fn_with_state(calls.membership.clone(), page::serve);
         Ok(axum::Router::new()
+            .route(sockets::PATH, any(sockets::open).with_state(grpc.clone()))
             .route("/metrics", get(calls::metrics).with_state((calls, store_metrics)))
             .fallback_service(grpc)
+            .layer(page)
             .layer(from_fn_with_state(names, names::check)))
     }
+}
+
+fn services(service: Arc<Api>) -> Routes {
+    let routes = api::add_vm_service(Routes::default(), service.clone(), LARGEST_REQUEST);
+    let routes = api::add_guest_service(routes, service.clone(), LARGEST_REQUEST);
+    let routes = api::add_host_service(routes, service.clone(), LARGEST_REQUEST);
+    let routes = api::add_network_service(routes, service.clone(), LARGEST_REQUEST);
+    let routes = api::add_image_service(routes, service.clone(), LARGEST_REQUEST);
+    let routes = api::add_volume_service(routes, service.clone(), LARGEST_REQUEST);
+    let routes = api::add_operation_service(routes, service.clone(), LARGEST_REQUEST);
+    let routes = api::add_user_service(routes, service.clone(), LARGEST_REQUEST);
+    let routes = api::add_upgrade_service(routes, service.clone(), LARGEST_REQUEST);
+    let routes = api::add_environment_service(routes, service.clone(), LARGEST_ENVIRONMENT);
+    let routes = api::add_alert_service(routes, service.clone(), LARGEST_REQUEST);
+    api::add_event_service(routes, service, LARGEST_REQUEST)
 }
 
 /// A server without a cluster is healthy: it waits for its operator. Only the other services are unavailable.

@@ -135,6 +135,31 @@ async fn a_web_page_that_lets_its_name_lead_here_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn neither_a_proxy_nor_a_page_on_another_port_passes_for_root() {
+    let port = Port::of_a_new_cluster().await;
+    let proxied = port
+        .ask("GET /metrics", "host: localhost\r\nx-forwarded-for: 10.0.0.9\r\n")
+        .await;
+    assert!(proxied.starts_with("HTTP/1.1 401 "), "{proxied}");
+    for (origin, opens) in [
+        ("localhost:50051", true),
+        ("localhost:8080", false),
+        ("127.0.0.1:8080", false),
+    ] {
+        let mut stream = TcpStream::connect(&port.address).await.unwrap();
+        let request = format!(
+            "GET /consoles/serial/web HTTP/1.1\r\nhost: localhost:50051\r\norigin: http://{origin}\r\nconnection: upgrade\r\n\
+             upgrade: websocket\r\nsec-websocket-version: 13\r\nsec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
+        );
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut answer = [0; 12];
+        stream.read_exact(&mut answer).await.unwrap();
+        assert_eq!(answer.ends_with(b"101"), opens, "{origin}");
+    }
+    port.ends().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn invented_methods_are_one_line_of_the_metrics() {
     let port = Port::of_a_new_cluster().await;
     let grpc = "host: localhost\r\ncontent-type: application/grpc\r\ncontent-length: 5\r\n";

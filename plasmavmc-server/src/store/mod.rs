@@ -18,8 +18,8 @@ pub use cache::{Cache, CacheError, Change, Changes, ChangesError, Figures, Unrea
 pub use commits::{CommitLatency, TimedKv};
 pub use newer::KeepsNewer;
 pub use plasmavmc_core::stored::{
-    AuditRecord, CallOutcome, ClusterConfig, DecisionId, DroppedImage, Entry, Key, KeyChange, KeyStep, Request,
-    TheCluster, Token, User,
+    Alerts, AuditRecord, CallOutcome, ClusterConfig, DecisionId, DroppedImage, Entry, Key, KeyChange, KeyStep, Login,
+    LoginKind, LoginOwner, Mail, Request, TheCluster, Token, User,
 };
 pub use plasmavmc_core::transaction::Transaction;
 pub use write::{Committed, WriteError, commit, commit_within, row};

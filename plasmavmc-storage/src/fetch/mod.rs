@@ -102,7 +102,7 @@ pub fn published_checksum(list: &str, url: &str) -> Result<Checksum, FetchError>
     deprecated,
     reason = "the other provider is a library in C that takes a minute to build"
 )]
-fn agent(url: &str, silence: Duration) -> Result<Agent, FetchError> {
+pub fn agent(url: &str, silence: Duration) -> Result<Agent, FetchError> {
     let uri: Option<Uri> = url.parse().ok();
     let scheme = uri.as_ref().and_then(Uri::scheme_str);
     let is_encrypted = match scheme {

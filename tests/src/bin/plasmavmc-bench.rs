@@ -14,6 +14,7 @@ use plasmavmc_tests::bench::sections::Section;
 use plasmavmc_tests::cluster::environment::bench as bench_apply;
 use plasmavmc_tests::cluster::ha::failover;
 use plasmavmc_tests::cluster::ha::migration::bench as bench_move;
+use plasmavmc_tests::cluster::page;
 use plasmavmc_tests::{bench_cluster, bench_disk, bench_guest, bench_image, bench_vm};
 
 #[derive(Debug, Parser)]
@@ -35,6 +36,8 @@ enum Command {
     Failover(failover::Options),
     /// How long a guest pauses in a live migration, compared with libvirt.
     Move(bench_move::Options),
+    /// What the web page costs a browser and a server, beside 500 VMs.
+    Page,
     /// What a replica costs the writes to a disk.
     Disk(bench_disk::Options),
     /// Importing images, cloning them and booting them, compared with the same by hand.
@@ -79,6 +82,7 @@ fn main() -> ExitCode {
         Command::Cluster(options) => run_cluster(&options),
         Command::Failover(options) => run_failover(&options),
         Command::Move(options) => run_move(&options),
+        Command::Page => page::drive("tests/bench.mjs"),
         Command::Disk(options) => run_disk(&options),
         Command::Image(options) => run_image(&options),
         Command::Guest(options) => run_guest(&options),

@@ -22,6 +22,7 @@ mod images;
 mod lab;
 pub mod life;
 mod node;
+pub mod page;
 mod programs;
 pub mod race;
 mod secure;

@@ -22,6 +22,7 @@ mod lan;
 mod life;
 mod migration;
 mod one_way;
+mod page;
 mod partition;
 mod private_network;
 mod qemu_killed;

@@ -10,8 +10,10 @@ mod program;
 mod server;
 pub mod store;
 
+use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -27,6 +29,7 @@ const VM: &str = "demo";
 /// Scripts for the guest: it fills the beginning of its disk, and reads that.
 const WRITE: &str = "dd if=/dev/urandom of=/dev/vda bs=64k count=16 iflag=fullblock conv=fsync";
 const READ: &str = "dd if=/dev/vda bs=64k count=16 2>/dev/null | md5sum";
+const AGAIN: &str = "The host of the VM loses its power.\n";
 const BOOTS_WITHIN: Duration = Duration::from_secs(180);
 const MOVED_WITHIN: Duration = Duration::from_secs(60);
 
@@ -78,11 +81,49 @@ pub fn run(checkout: &Checkout, check: bool) -> Result<ExitCode> {
     }
     invite(checkout, &servers);
     // The user may kill and restart servers here, as the runbooks do.
-    while let Some(news) = interrupt.await_interrupt(|| servers.newly_ended()) {
+    let enters = enters();
+    while let Some(news) = interrupt.await_interrupt(|| servers.newly_ended().or_else(|| enters.try_recv().ok())) {
         println!("\n{news}");
+        if news == AGAIN
+            && let Err(error) = again(&mut servers, &interrupt)
+        {
+            println!("{error:#}");
+        }
     }
     println!("\nStopping; nothing of the demo remains.");
     Ok(ExitCode::SUCCESS)
+}
+
+/// The page needs no login on the machine of its server.
+fn page(servers: &Servers) -> String {
+    format!("http://{}/", servers.first_address())
+}
+
+/// Reports each time that the user presses Enter.
+fn enters() -> Receiver<String> {
+    let (pressed, enters) = sync_channel(0);
+    if std::io::stdin().is_terminal() {
+        // Without this thread, Enter does nothing.
+        let _ = std::thread::Builder::new().spawn(move || {
+            std::io::stdin()
+                .lines()
+                .try_for_each(|_| pressed.send(AGAIN.to_owned()))
+        });
+    }
+    enters
+}
+
+fn again(servers: &mut Servers, interrupt: &Interrupt) -> Result<()> {
+    let vm = servers.cli().vm(VM)?;
+    ensure!(
+        vm.state == "running" && vm.copies_in_sync >= 2,
+        "Not yet: {VM} has to run, with its replica in sync."
+    );
+    host_dies(servers, interrupt, &vm)?;
+    let started = servers.power_on(&vm.host)?;
+    await_guest(&servers.cli(), interrupt)?;
+    tell(started, &format!("{} is back. Enter does it again", vm.host));
+    Ok(())
 }
 
 fn play(checkout: &Checkout, servers: &mut Servers, interrupt: &Interrupt) -> Result<()> {
@@ -90,6 +131,7 @@ fn play(checkout: &Checkout, servers: &mut Servers, interrupt: &Interrupt) -> Re
     servers.form()?;
     let cli = servers.cli();
     println!("{}", cli.0.call(&["host", "list"])?);
+    println!("\nWatch it in your browser: {}", page(servers));
 
     println!("\n2. A VM is created: a small Linux, with a copy of its disk on a second host.\n");
     let begun = Instant::now();
@@ -196,6 +238,10 @@ fn await_vm(cli: &Cli, interrupt: &Interrupt, is_wanted: impl Fn(&Vm) -> bool) -
 fn invite(checkout: &Checkout, servers: &Servers) {
     let cli = servers.cli();
     let program = cli.0.path.display();
+    println!(
+        "Open {} and press Enter here: the VM's host dies again, and you see the VM move.\n",
+        page(servers)
+    );
     println!("The cluster stays up until Ctrl-C. In another terminal:\n");
     println!("  export PLASMAVMC_SERVER={}", servers.addresses());
     println!("  alias plasmavmc={program}");

@@ -66,6 +66,20 @@ const FAKETIME: &str = if cfg!(target_arch = "aarch64") {
     "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1"
 };
 
+/// The browser of the tests.
+pub const FOR_THE_PAGE: &[Program] = &[
+    Program {
+        name: "chromium",
+        package: "chromium",
+        used_for: "the tests of the web page",
+    },
+    Program {
+        name: "/usr/share/fonts/truetype/dejavu/DejaVuSans.ttf",
+        package: "fonts-dejavu-core",
+        used_for: "text in that browser",
+    },
+];
+
 /// Programs that build the guests of the tests.
 pub const FOR_GUESTS: &[Program] = &[
     Program {

@@ -8,6 +8,7 @@ mod cargo_deny;
 pub mod debian;
 mod etcd;
 mod grpcurl;
+mod node;
 mod qemu;
 mod toolchain;
 
@@ -21,6 +22,7 @@ use crate::step;
 pub use cargo_deny::find as cargo_deny;
 pub use etcd::program as etcd_program;
 pub use grpcurl::find as grpcurl;
+pub use node::find as node;
 
 /// The purpose of a command, which determines what it needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,6 +36,8 @@ pub enum Purpose {
     Bench,
     /// Needs QEMU and the tools that build the guests of the tests.
     Guests,
+    /// Builds the web page.
+    Web,
 }
 
 impl Purpose {
@@ -89,6 +93,12 @@ pub fn ensure(checkout: &Checkout, purpose: Purpose) -> Result<()> {
     if purpose.checks_code() {
         toolchain::ensure_components(checkout)?;
         cargo_deny::ensure(checkout)?;
+    }
+    if purpose.checks_code() || purpose == Purpose::Web {
+        node::ensure(checkout)?;
+    }
+    if purpose == Purpose::Test {
+        debian::ensure(debian::FOR_THE_PAGE)?;
     }
     if purpose.compares_with_peers() {
         etcd::ensure(checkout)?;

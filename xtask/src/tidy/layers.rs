@@ -34,6 +34,7 @@ const EVERYTHING_BELOW_SERVER: &[&str] = &[
     "plasmavmc-identity",
     "plasmavmc-agent",
     "plasmavmc-proto",
+    "plasmavmc-web",
     "chainfire",
 ];
 const RUNTIMES_AND_STORES: &[&str] = &["tokio", "mio", "tonic", "hyper", "openraft", "raft-log", "sled", "rand"];
@@ -99,6 +100,12 @@ const LAYERS: &[Layer] = &[
         workspace: &[TYPES],
         external: None,
         never: STORES,
+    },
+    Layer {
+        name: "plasmavmc-web",
+        workspace: &[],
+        external: Some(&["flate2"]),
+        never: &[],
     },
     Layer {
         name: "base2histogram",

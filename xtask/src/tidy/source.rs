@@ -41,7 +41,7 @@ fn collect(root: &Path, directory: &str, sources: &mut Vec<Source>) -> Result<()
         };
         let kind = entry.file_type()?;
         // `target` may also exist in a crate's directory, if somebody built that crate alone.
-        if kind.is_dir() && !name.starts_with('.') && name != "target" {
+        if kind.is_dir() && !name.starts_with('.') && !["target", "node_modules"].contains(&name) {
             collect(root, &path, sources)?;
         } else if kind.is_file() && has_known_extension(name) {
             let text = std::fs::read_to_string(root.join(&path)).with_context(|| format!("cannot read {path}"))?;

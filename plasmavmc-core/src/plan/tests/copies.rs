@@ -164,6 +164,23 @@ fn a_replica_is_added_and_replaced_if_its_host_is_drained_removed_or_away_for_lo
 }
 
 #[test]
+fn a_replica_that_is_not_in_sync_is_a_problem_for_an_alert() {
+    for (state, is_problem) in [
+        (CopyState::In, false),
+        (CopyState::Copying, true),
+        (CopyState::Out, true),
+    ] {
+        let cluster = with_replica(state);
+        let found = crate::alerts::problems(&cluster.view, &cluster.heard, &[].into(), &[].into());
+        assert_eq!(
+            found.contains_key(&format!("replica {}", vm_id(1))),
+            is_problem,
+            "{state:?}"
+        );
+    }
+}
+
+#[test]
 fn a_vm_counts_as_protected_only_with_a_replica_in_sync() {
     let fate = |cluster: &Cluster, lost| after_loss(&cluster.view, &cluster.heard, host_id(lost), 3);
     let protected = with_replica(CopyState::In);

@@ -24,6 +24,7 @@ pub async fn bob(cluster: &Played, most: Amounts) -> Backend {
         most,
     };
     let user = User {
+        password_hash: None,
         role: Role::Operator,
         secret_sha256: [1; 32],
         created_at_ms: 1,

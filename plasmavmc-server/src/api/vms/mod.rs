@@ -23,7 +23,7 @@ pub mod planned;
 mod reach;
 pub mod read;
 mod recover;
-pub(super) mod service;
+pub(crate) mod service;
 pub mod update;
 pub mod watch;
 

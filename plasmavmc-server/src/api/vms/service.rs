@@ -93,6 +93,15 @@ impl VmService for Api {
         Ok(Response::new(vm))
     }
 
+    async fn preview_vm_update(
+        &self,
+        request: Request<UpdateVmRequest>,
+    ) -> Result<Response<api::VmUpdatePreview>, Status> {
+        let role = Caller::of(&request).role;
+        let preview = update::preview(&self.backend(&request)?, request.get_ref(), role).await?;
+        Ok(Response::new(preview))
+    }
+
     async fn delete_vm(&self, request: Request<DeleteVmRequest>) -> Result<Response<Operation>, Status> {
         order!(
             self,
@@ -216,7 +225,7 @@ impl VmService for Api {
     ) -> Result<Response<api::agent::Telemetry>, Status> {
         let backend = self.backend(&request)?;
         let place = self.place()?;
-        let answer = telemetry::anywhere(&place, &backend, &request.get_ref().id).await?;
+        let answer = telemetry::anywhere(&place, &backend, request.get_ref()).await?;
         Ok(Response::new(answer))
     }
 

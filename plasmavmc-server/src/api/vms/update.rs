@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use plasmavmc_core::addresses::{refuse_change, with_addresses};
 use plasmavmc_core::code::Code;
 use plasmavmc_core::copies::record;
+use plasmavmc_core::devices::Difference;
 use plasmavmc_core::lifecycle::Rejection;
 use plasmavmc_core::migration;
 use plasmavmc_core::view::{ClusterView, Stored};
@@ -89,6 +90,25 @@ pub async fn update(backend: &Backend, request: api::UpdateVmRequest, caller: Ca
         Updated::Now(record) => Ok(backend.look(|view, heard| Showing::new(view, heard).vm_as(&record))),
         Updated::Before(vm) => shown(backend, vm).ok_or(ApiError::VmNotFound(request.id)),
     }
+}
+
+/// What an update would do. It is refused for the same reasons, except for quotas and races.
+pub async fn preview(
+    backend: &Backend,
+    request: &api::UpdateVmRequest,
+    role: Role,
+) -> Result<api::VmUpdatePreview, ApiError> {
+    backend.catch_up().await?;
+    let (seen, spec) = next_spec(backend, request)?;
+    let (vm, old) = (seen.value.id(), seen.value.spec());
+    refuse_reach(role, &spec, Some(old))?;
+    refuse_escape(&backend.scope, &spec, Some(old))?;
+    refuse_name(backend, vm, &spec)?;
+    let runs = shown(backend, vm).is_some_and(|vm| vm.pid != 0);
+    let later = runs.then(|| Difference::between(old, &spec).later);
+    Ok(api::VmUpdatePreview {
+        at_next_start: later.unwrap_or_default(),
+    })
 }
 
 enum Updated {

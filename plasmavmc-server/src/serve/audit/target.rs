@@ -212,7 +212,11 @@ mod tests {
     use crate::serve::ports;
 
     /// Changes that are about the whole cluster.
-    const WHOLE: [&str; 8] = [
+    const WHOLE: [&str; 12] = [
+        "CreateLoginLink",
+        "LogOut",
+        "SetAlerts",
+        "TestAlerts",
         "Init",
         "Join",
         "CreateToken",

@@ -196,6 +196,7 @@ pub fn token() -> Token {
 
 pub fn user() -> User {
     User {
+        password_hash: None,
         role: Role::Operator,
         secret_sha256: [8; 32],
         created_at_ms: 1_700_000_000_000,
@@ -486,5 +487,37 @@ pub fn one_of_each() -> Vec<Entry> {
         Entry::User(UserName::new("alice").unwrap(), user()),
         Entry::Audit(decided, audit_record()),
         environment().into(),
+        Entry::Login(TokenId::new("l-2").unwrap(), login()),
+        Entry::Alerts(super::TheCluster, alerts()),
     ]
+}
+
+fn login() -> super::Login {
+    super::Login {
+        owner: super::LoginOwner::User {
+            name: UserName::new("alice").unwrap(),
+            created_at_ms: 17,
+        },
+        kind: super::LoginKind::Spare,
+        secret_sha256: [7; 32],
+        expires_at_ms: 18,
+        browser: TokenId::new("l-1").unwrap(),
+        authority: "abc".to_owned(),
+    }
+}
+
+fn alerts() -> super::Alerts {
+    let mail = super::Mail {
+        server: "smtps://mail.lan".to_owned(),
+        user: "u".to_owned(),
+        password: "p".to_owned(),
+        from: "a@lan".to_owned(),
+        to: vec!["b@lan".to_owned()],
+    };
+    super::Alerts {
+        webhook: Some("http://chat.lan/x".to_owned()),
+        mail: Some(mail),
+        open: [("host h1".to_owned(), "host h1 is dead".to_owned())].into(),
+        problem: "late".to_owned(),
+    }
 }

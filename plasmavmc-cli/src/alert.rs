@@ -1,0 +1,56 @@
+//! `plasmavmc alert`: where the cluster reports problems.
+
+use plasmavmc_proto::api::{Alerts, GetAlertsRequest, Mail, SetAlertsRequest, TestAlertsRequest};
+
+use crate::args::AlertCommand;
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::password;
+
+pub async fn run(context: &Context, command: AlertCommand) -> Result<(), Failure> {
+    let unless_off = |text: String| if text == "off" { String::new() } else { text };
+    let mut request = SetAlertsRequest::default();
+    match command {
+        AlertCommand::Show => {
+            let alerts = context.client.ask("look at the alerts", GetAlertsRequest {}).await?;
+            return context.screen.one(&alerts, || text(&alerts));
+        }
+        AlertCommand::Test => {
+            context.client.ask("test the alerts", TestAlertsRequest {}).await?;
+            context.screen.note("a message was sent");
+            return Ok(());
+        }
+        AlertCommand::Webhook { url } => request.webhook = Some(unless_off(url)),
+        AlertCommand::Mail { server, user, from, to } => {
+            let password = user
+                .as_ref()
+                .map(|user| password::read(&format!("Password of {user}: ")));
+            request.mail = Some(Mail {
+                server: unless_off(server),
+                password: password.transpose()?.unwrap_or_default(),
+                user: user.unwrap_or_default(),
+                from: from.unwrap_or_default(),
+                to,
+            });
+        }
+    }
+    let alerts = context.client.ask("set where alerts go", request).await?;
+    context.screen.one(&alerts, || text(&alerts))?;
+    context.screen.note("'plasmavmc alert test' sends a message now");
+    Ok(())
+}
+
+fn text(alerts: &Alerts) -> String {
+    let webhook = Some(&alerts.webhook)
+        .filter(|site| !site.is_empty())
+        .map(|site| format!("{site}/..."));
+    let mail = alerts
+        .mail
+        .as_ref()
+        .map(|mail| format!("to {}, through {}", mail.to.join(", "), mail.server));
+    let [webhook, mail] = [webhook, mail].map(|way| way.unwrap_or_else(|| "off".to_owned()));
+    let mut lines = vec![format!("webhook  {webhook}"), format!("mail     {mail}")];
+    lines.extend(alerts.open.iter().map(|open| format!("open     {open}")));
+    lines.extend((!alerts.problem.is_empty()).then(|| format!("problem  {}", alerts.problem)));
+    lines.join("\n")
+}

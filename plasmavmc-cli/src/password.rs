@@ -1,0 +1,42 @@
+//! Reads passwords. They are never arguments, which other users of a machine can see.
+
+use std::io::{self, IsTerminal, stdin};
+
+use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
+
+use crate::failure::Failure;
+
+/// Asks at a terminal, without showing what is typed. Otherwise reads one line.
+pub fn read(prompt: &str) -> Result<String, Failure> {
+    let mut line = String::new();
+    let read = match stdin().is_terminal() {
+        true => hidden(prompt, &mut line),
+        false => stdin().read_line(&mut line),
+    };
+    read.map_err(|error| Failure::io("read the password", error))?;
+    match line.trim_end_matches(['\r', '\n']) {
+        "" => Err(Failure::Usage("no password was given".to_owned())),
+        password => Ok(password.to_owned()),
+    }
+}
+
+/// The same, twice at a terminal.
+pub fn read_new() -> Result<String, Failure> {
+    let password = read("New password: ")?;
+    match stdin().is_terminal() && read("The same again: ")? != password {
+        true => Err(Failure::Usage("the passwords differ; nothing was changed".to_owned())),
+        false => Ok(password),
+    }
+}
+
+fn hidden(prompt: &str, line: &mut String) -> io::Result<usize> {
+    let usual = tcgetattr(stdin())?;
+    let mut silent = usual.clone();
+    silent.local_modes.remove(LocalModes::ECHO);
+    silent.local_modes.insert(LocalModes::ECHONL);
+    tcsetattr(stdin(), OptionalActions::Now, &silent)?;
+    eprint!("{prompt}");
+    let read = stdin().read_line(line);
+    tcsetattr(stdin(), OptionalActions::Now, &usual)?;
+    read
+}

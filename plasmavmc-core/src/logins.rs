@@ -1,0 +1,124 @@
+//! Which logins of browsers are valid, and how they begin and end.
+//!
+//! ```text
+//!   password ----------+
+//!   link, 15 minutes --+--> login, 30 days --> spare link --> login on another server, until the same time
+//! ```
+//! Must never: let a login outlive its user or the key of the cluster, or prolong itself.
+
+use plasmavmc_types::TokenId;
+
+use crate::stored::{Entry, Key, Login, LoginKind, LoginOwner, User};
+use crate::transaction::Transaction;
+use crate::view::ClusterView;
+
+pub const LINK_MS: u64 = 15 * 60 * 1000;
+pub const BROWSER_MS: u64 = 30 * 24 * 3600 * 1000;
+/// One owner has at most so many logins and links.
+const MOST: usize = 64;
+
+/// Whom a valid login stands for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Holder<'a> {
+    Root,
+    User(&'a User),
+}
+
+/// `None`: it is no longer valid. `authority` is the fingerprint of the cluster's key.
+pub fn holder<'a>(view: &'a ClusterView, login: &Login, authority: &str, now_ms: u64) -> Option<Holder<'a>> {
+    if login.expires_at_ms <= now_ms || login.authority != authority {
+        return None;
+    }
+    let LoginOwner::User { name, created_at_ms } = &login.owner else {
+        return Some(Holder::Root);
+    };
+    let user = &view.users.get(name)?.value;
+    (user.created_at_ms == *created_at_ms && !user.is_expired(now_ms)).then_some(Holder::User(user))
+}
+
+/// Stores a login. If its owner has too many, the one that would end first ends now, but not that
+/// of the same browser.
+pub fn add(view: &ClusterView, id: &TokenId, login: &Login, write: Transaction) -> Transaction {
+    let owned = || view.logins.values().filter(|known| known.value.owner == login.owner);
+    let first = owned()
+        .filter(|known| known.value.kind != LoginKind::Browser || known.value.browser != login.browser)
+        .min_by_key(|known| known.value.expires_at_ms);
+    let surplus = first.filter(|_| owned().count() >= MOST).map(|first| &first.value);
+    end(view, |known| Some(known) == surplus, write).create(Entry::Login(id.clone(), login.clone()))
+}
+
+/// Exchanges a link for the login of a browser, which has this id and secret.
+pub fn exchange(
+    view: &ClusterView,
+    link: &Login,
+    id: &TokenId,
+    secret_sha256: [u8; 32],
+    now_ms: u64,
+) -> Option<Transaction> {
+    let expires_at_ms = match link.kind {
+        LoginKind::Browser => return None,
+        LoginKind::Link => now_ms + BROWSER_MS,
+        LoginKind::Spare => link.expires_at_ms,
+    };
+    let login = Login {
+        kind: LoginKind::Browser,
+        secret_sha256,
+        expires_at_ms,
+        ..link.clone()
+    };
+    Some(end(view, |known| known == link, Transaction::new()).create(Entry::Login(id.clone(), login)))
+}
+
+/// Deletes these logins and links.
+pub fn end(view: &ClusterView, is_meant: impl Fn(&Login) -> bool, write: Transaction) -> Transaction {
+    let meant = view.logins.iter().filter(|(_, known)| is_meant(&known.value));
+    meant.fold(write, |write, (id, known)| {
+        let key = Key::Login(id.clone());
+        write.expect(key.clone(), known.revision).delete(key)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use plasmavmc_types::{Role, UserName};
+
+    use super::*;
+    use crate::view::Stored;
+
+    #[test]
+    fn a_login_ends_with_its_time_its_user_and_the_key() {
+        let name = UserName::new("alice").unwrap();
+        let login = Login {
+            owner: LoginOwner::User {
+                name: name.clone(),
+                created_at_ms: 5,
+            },
+            kind: LoginKind::Browser,
+            secret_sha256: [1; 32],
+            expires_at_ms: 100,
+            browser: TokenId::new("b").unwrap(),
+            authority: "key".to_owned(),
+        };
+        let is_valid = |user: Option<(u64, u64)>, authority: &str, now_ms: u64| {
+            let mut view = ClusterView::default();
+            view.users.extend(user.map(|(created_at_ms, expires_at_ms)| {
+                let user = User {
+                    role: Role::Viewer,
+                    secret_sha256: [2; 32],
+                    created_at_ms,
+                    expires_at_ms,
+                    only: None,
+                    password_hash: None,
+                };
+                (name.clone(), Stored::new(user, 1))
+            }));
+            holder(&view, &login, authority, now_ms).is_some()
+        };
+        assert!(is_valid(Some((5, 0)), "key", 99));
+        assert!(!is_valid(Some((5, 0)), "key", 100));
+        assert!(!is_valid(Some((5, 0)), "new key", 99));
+        assert!(!is_valid(Some((5, 50)), "key", 99), "the user has expired");
+        assert!(!is_valid(Some((6, 0)), "key", 99), "another user has the name now");
+        assert!(!is_valid(None, "key", 99));
+    }
+}

@@ -1,0 +1,74 @@
+//! Serves the files of the web page. They are the same for everybody, and need no login.
+//!
+//! Must never: give the page to another machine without encryption; send HSTS, which would hold for all ports of a host.
+
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Redirect, Response};
+use chainfire::transport::Remote;
+use http::header::{self, HeaderValue};
+use http::{Method, StatusCode};
+
+use super::access::is_local;
+use super::names::called;
+use crate::api::{MembershipWatch, member_of};
+
+/// The terminal sets styles, and the screen makes its cursors from data. `connect-src` follows.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' data:; \
+    base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; \
+    trusted-types 'none'; connect-src 'self'";
+
+pub async fn serve(State(membership): State<MembershipWatch>, request: Request, next: Next) -> Response {
+    let accepted = request.headers().get(header::ACCEPT_ENCODING);
+    let takes_gzip = accepted.is_some_and(|accepted| accepted.to_str().is_ok_and(|text| text.contains("gzip")));
+    let is_read = [Method::GET, Method::HEAD].contains(request.method());
+    let path = request.uri().path();
+    let Some(file) = is_read.then(|| plasmavmc_web::find(path, takes_gzip)).flatten() else {
+        // A page of an earlier version may ask for its files.
+        let is_file = is_read && path != "/metrics" && path.rfind('/') == Some(0);
+        return match is_file {
+            true => (StatusCode::NOT_FOUND, "there is no such page\n").into_response(),
+            false => next.run(request).await,
+        };
+    };
+    let place = member_of(&membership);
+    let remote = request.extensions().get::<Remote>();
+    if !remote.is_some_and(|remote| remote.is_encrypted || is_local(remote)) {
+        return match place {
+            Ok(_) => Redirect::temporary(&format!("https://{}/", called(&request).unwrap_or_default())).into_response(),
+            // Outside of a cluster there is no certificate.
+            Err(error) => (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")).into_response(),
+        };
+    }
+    // If this server is lost, the page looks which other one answers.
+    let others = place.iter().flat_map(|place| place.servers());
+    let policy = others.fold(POLICY.to_owned(), |policy, server| {
+        match server.as_str().parse::<std::net::SocketAddr>() {
+            // A policy cannot name an IPv6 address.
+            Ok(address) if address.is_ipv6() => policy,
+            Ok(address) if address.ip().is_loopback() => format!("{policy} http://{server} https://{server}"),
+            _ => format!("{policy} https://{server}"),
+        }
+    });
+    let caching = if file.is_immutable {
+        "max-age=31536000, immutable"
+    } else {
+        "no-cache"
+    };
+    let headers = [
+        (header::CONTENT_SECURITY_POLICY, policy.as_str()),
+        (header::CONTENT_TYPE, file.media_type),
+        (header::CACHE_CONTROL, caching),
+        (header::VARY, "accept-encoding"),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::REFERRER_POLICY, "no-referrer"),
+    ];
+    let mut response = (headers, Body::from(file.content)).into_response();
+    if file.is_gzip {
+        response
+            .headers_mut()
+            .insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+    }
+    response
+}

@@ -1,0 +1,174 @@
+//! Serial consoles and screens for browsers, which cannot send a stream with gRPC-web.
+//!
+//! ```text
+//!   /consoles/serial/VM   <->  VmService.Console       binary messages: the bytes
+//!   /consoles/screen/VM   <->  VmService.Connect       a text message: why it has ended
+//! ```
+//! Each WebSocket becomes a call to this server's own API, in the name of its caller. So roles, limits and the record of
+//! who did what hold as for any other client.
+
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::ws::{Message, WebSocket, WebSocketUpgrade};
+use axum::extract::{Path, Request, State};
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use chainfire::transport::Remote;
+use futures::stream::{self, BoxStream};
+use futures::{SinkExt, Stream, StreamExt, TryStreamExt};
+use http::header::{AUTHORIZATION, ORIGIN};
+use http::{Extensions, HeaderMap, HeaderValue, StatusCode};
+use plasmavmc_proto::api::vm_service_client::VmServiceClient;
+use plasmavmc_proto::api::{ConnectRequest, ConsoleInput, connect_request};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+use tonic::metadata::MetadataMap;
+use tonic::transport::server::TcpConnectInfo;
+
+use super::access::OF_PROXIES;
+use super::access::browser::SCHEME;
+use super::names::called;
+
+pub const PATH: &str = "/consoles/{kind}/{vm}";
+const PROTOCOL: &str = "plasmavmc";
+/// Browsers set no headers for a WebSocket, so the key of the login is offered as a second protocol.
+const KEY: &str = "plasmavmc.key.";
+const LARGEST_MESSAGE: usize = 256 << 10;
+const QUEUE: usize = 8;
+const PING_EVERY: Duration = Duration::from_secs(20);
+/// A browser that neither reads nor answers pings for this long is gone.
+const GONE_AFTER: Duration = Duration::from_secs(60);
+
+pub async fn open(
+    State(api): State<Router>,
+    Path((kind, vm)): Path<(String, String)>,
+    upgrade: WebSocketUpgrade,
+    request: Request,
+) -> Response {
+    let is_screen = match kind.as_str() {
+        "serial" => false,
+        "screen" => true,
+        _ => return StatusCode::NOT_FOUND.into_response(),
+    };
+    let mut headers = HeaderMap::new();
+    let offered = upgrade
+        .requested_protocols()
+        .filter_map(|protocol| protocol.to_str().ok());
+    let key = offered.filter_map(|protocol| protocol.strip_prefix(KEY)).next();
+    match key.and_then(|key| HeaderValue::from_str(&format!("{SCHEME}{key}")).ok()) {
+        Some(key) => drop(headers.insert(AUTHORIZATION, key)),
+        // Root needs no login on a host, and any page may open a WebSocket, also one on another port of this host.
+        None if is_of_own_page(&request) => {}
+        None => return (StatusCode::FORBIDDEN, "only the page of this server opens consoles\n").into_response(),
+    }
+    for name in OF_PROXIES.into_iter().chain(["cookie"]) {
+        for value in request.headers().get_all(name) {
+            headers.append(name, value.clone());
+        }
+    }
+    let mut caller = Extensions::new();
+    if let (Some(remote), Some(peer)) = (
+        request.extensions().get::<Remote>(),
+        request.extensions().get::<TcpConnectInfo>(),
+    ) {
+        // A certificate does not count here: nothing would end this socket when the key of the cluster is replaced.
+        caller.insert(Remote {
+            certificate: None,
+            ..remote.clone()
+        });
+        caller.insert(peer.clone());
+    }
+    let upgrade = upgrade
+        .protocols([PROTOCOL])
+        .max_message_size(LARGEST_MESSAGE)
+        .max_frame_size(LARGEST_MESSAGE);
+    upgrade.on_upgrade(move |socket| {
+        let (typed, input) = mpsc::channel(QUEUE);
+        let request =
+            tonic::Request::from_parts(MetadataMap::from_headers(headers), caller, ReceiverStream::new(input));
+        let output = stream::once(call(api, is_screen, vm, request)).try_flatten();
+        relay(socket, typed, output.boxed())
+    })
+}
+
+fn is_of_own_page(request: &Request) -> bool {
+    let origin = request.headers().get(ORIGIN).and_then(|origin| origin.to_str().ok());
+    let site = origin.and_then(|origin| Some(origin.split_once("://")?.1));
+    site.is_some() && site == called(request).as_deref()
+}
+
+type Output = BoxStream<'static, Result<Vec<u8>, Status>>;
+
+async fn call(
+    api: Router,
+    is_screen: bool,
+    id: String,
+    request: tonic::Request<ReceiverStream<Vec<u8>>>,
+) -> Result<Output, Status> {
+    let mut vms = VmServiceClient::new(api);
+    if is_screen {
+        let target = Some(connect_request::Target::Screen(true));
+        let first = ConnectRequest {
+            id,
+            target,
+            data: Vec::new(),
+        };
+        let later = |data| ConnectRequest {
+            data,
+            ..Default::default()
+        };
+        let output = vms.connect(request.map(|input| messages(first, later, input))).await?;
+        Ok(output.into_inner().map_ok(|output| output.data).boxed())
+    } else {
+        let first = ConsoleInput {
+            id,
+            ..Default::default()
+        };
+        let later = |data| ConsoleInput {
+            data,
+            ..Default::default()
+        };
+        let output = vms.console(request.map(|input| messages(first, later, input))).await?;
+        Ok(output.into_inner().map_ok(|output| output.data).boxed())
+    }
+}
+
+fn messages<T>(first: T, later: fn(Vec<u8>) -> T, input: ReceiverStream<Vec<u8>>) -> impl Stream<Item = T> {
+    stream::iter([first]).chain(input.map(later))
+}
+
+/// Passes bytes both ways, until one side ends. The API ends its streams when the server stops.
+async fn relay(socket: WebSocket, typed: mpsc::Sender<Vec<u8>>, mut output: Output) {
+    let (mut to_browser, mut from_browser) = socket.split();
+    let receiving = async {
+        while let Ok(Some(Ok(message))) = timeout(GONE_AFTER, from_browser.next()).await {
+            if let Message::Binary(data) = message {
+                // If the call has ended, the other direction says why.
+                let _ = typed.send(data.into()).await;
+            }
+        }
+    };
+    let sending = async {
+        let mut pings = tokio::time::interval(PING_EVERY);
+        loop {
+            let (message, is_last) = tokio::select! {
+                _ = pings.tick() => (Message::Ping(Bytes::new()), false),
+                next = output.next() => match next {
+                    Some(Ok(data)) => (Message::binary(data), false),
+                    Some(Err(status)) => (Message::text(status.message()), true),
+                    None => (Message::Close(None), true),
+                },
+            };
+            if !matches!(timeout(GONE_AFTER, to_browser.send(message)).await, Ok(Ok(()))) || is_last {
+                return;
+            }
+        }
+    };
+    tokio::select! {
+        () = receiving => {}
+        () = sending => {}
+    }
+}

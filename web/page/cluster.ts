@@ -1,0 +1,127 @@
+// What the page knows of the cluster. One stream keeps it current.
+//
+// Each VM is a signal of its own, so that a change draws one row again, and not five hundred.
+import { type Signal, batch, computed, effect, signal } from '@preact/signals';
+import { api, explain, needsLogin, noteRefusal, pause } from './api';
+import { percent, time } from './format';
+import type { ClusterStatus, Overview } from './gen/cluster_pb';
+import type { Host } from './gen/host_pb';
+import { type Operation, Operation_State } from './gen/operation_pb';
+import type { Vm } from './gen/vm_pb';
+import { me } from './session';
+
+/** The server sends something at least every two seconds. */
+const SILENT_AFTER_MS = 5000;
+const AGAIN_AFTER_MS = 500;
+
+export interface Row {
+  id: string;
+  vm: Signal<Vm>;
+  /** Such as `12 %`. Empty: not known. */
+  cpu: Signal<string>;
+  memory: Signal<string>;
+  /** Where it came from, if it has moved since the page was opened. */
+  move: Signal<string>;
+  /** What is being done to it. */
+  step: Signal<string>;
+}
+
+const byId = new Map<string, Row>();
+/** Whether `rows` lacks a change of `byId`. */
+let isReordered = false;
+
+/** All VMs, by name. This changes only when one comes, goes or is renamed. */
+export const rows = signal<Row[]>([]);
+export const status = signal<ClusterStatus>();
+export const hosts = signal<Host[]>([]);
+export const operations = signal<Operation[]>([]);
+export const isLoaded = signal(false);
+/** Why the stream has ended; empty while it runs. */
+export const lost = signal('');
+export const isVisible = signal(!document.hidden);
+
+export const isUnderWay = ({ state }: Operation) => state <= Operation_State.RUNNING;
+
+const names = new Intl.Collator('en', { numeric: true });
+
+/** `stale` has the VMs of an earlier stream that this one has not named yet. */
+function learn(message: Overview, stale: Set<string>) {
+  for (const vm of message.vms) {
+    const known = byId.get(vm.id);
+    stale.delete(vm.id);
+    isReordered ||= known?.vm.peek().name !== vm.name;
+    const before = known?.vm.peek().host;
+    if (known && before && vm.host && before !== vm.host)
+      known.move.value = `moved from ${before} at ${time(Date.now())}`;
+    if (known) known.vm.value = vm;
+    else
+      byId.set(vm.id, {
+        id: vm.id,
+        vm: signal(vm),
+        cpu: signal(''),
+        memory: signal(''),
+        move: signal(''),
+        step: signal(''),
+      });
+  }
+  if (message.isCurrent) {
+    for (const id of [...message.removed, ...stale]) isReordered = byId.delete(id) || isReordered;
+    stale.clear();
+  }
+  if (isReordered && message.isCurrent) {
+    rows.value = [...byId.values()].sort((one, other) => names.compare(one.vm.peek().name, other.vm.peek().name));
+    isReordered = false;
+  }
+  if (message.status) status.value = message.status;
+  if (message.hosts) hosts.value = message.hosts.hosts;
+  if (message.operations) learnOperations(message.operations.operations);
+  for (const row of message.usages ? byId.values() : []) {
+    const usage = message.usages?.vms[row.id];
+    row.cpu.value = usage ? percent(usage.cpuPermille) : '';
+    // Only an agent knows file systems. Without one, this is all memory that the guest has ever touched.
+    row.memory.value = usage ? `${usage.diskPermille ? '' : '≤ '}${percent(usage.memoryPermille)}` : '';
+  }
+  isLoaded.value ||= message.isCurrent;
+  lost.value = '';
+}
+
+function learnOperations(all: Operation[]) {
+  operations.value = all;
+  const steps = new Map(all.filter(isUnderWay).map(({ vmId, kind, step }) => [vmId, step ? `${kind}: ${step}` : kind]));
+  for (const row of byId.values()) row.step.value = steps.get(row.id) ?? '';
+}
+
+async function follow(unwanted: AbortSignal) {
+  while (!unwanted.aborted) {
+    const silence = new AbortController();
+    const watchdog = () => setTimeout(() => silence.abort(), SILENT_AFTER_MS);
+    const stale = new Set(byId.keys());
+    let timer = watchdog();
+    try {
+      for await (const message of api.cluster.watchOverview(
+        {},
+        { signal: AbortSignal.any([unwanted, silence.signal]) },
+      )) {
+        clearTimeout(timer);
+        batch(() => learn(message, stale));
+        timer = watchdog();
+      }
+    } catch (error) {
+      noteRefusal(error);
+      if (!unwanted.aborted) lost.value = silence.signal.aborted ? 'It does not answer.' : explain(error);
+    }
+    clearTimeout(timer);
+    await pause(AGAIN_AFTER_MS);
+  }
+}
+
+// Without TLS, all tabs together get six connections. So a tab that nobody sees gives up its streams.
+document.addEventListener('visibilitychange', () => (isVisible.value = !document.hidden));
+export const wantsStreams = computed(() => !!me.value && !needsLogin.value && isVisible.value);
+
+effect(() => {
+  if (!wantsStreams.value) return;
+  const unwanted = new AbortController();
+  queueMicrotask(() => follow(unwanted.signal));
+  return () => unwanted.abort();
+});

@@ -1,0 +1,79 @@
+// Numbers, times and states, for people.
+import { type Host, Host_Mode, Host_State } from './gen/host_pb';
+import { type Vm, Vm_State } from './gen/vm_pb';
+
+export type Tone = 'good' | 'busy' | 'warn' | 'bad' | 'off';
+
+export function bytes(amount: number | bigint): string {
+  const unit = Math.min(4, Math.floor(Math.log2(Math.max(1, Number(amount))) / 10));
+  const value = Number(amount) / 1024 ** unit;
+  return `${+value.toFixed(value < 10 ? 1 : 0)} ${['B', 'KiB', 'MiB', 'GiB', 'TiB'][unit]}`;
+}
+
+export const percent = (permille: number | bigint) => `${Math.round(Number(permille) / 10)} %`;
+
+export const mebibytes = (amount: number | bigint) => bytes(Number(amount) * 2 ** 20);
+
+/** A size as it is typed: `512M`, `20G`. */
+export const typedSize = (mb: bigint) => (mb % 1024n ? `${mb}M` : `${mb / 1024n}G`);
+
+/** In MiB; `undefined`: it is no size. */
+export function parseSize(text: string): bigint | undefined {
+  const [, number, unit = ''] =
+    text
+      .trim()
+      .toUpperCase()
+      .match(/^(\d{1,9}(?:\.\d+)?) ?([MGT])(?:I?B)?$/) ?? [];
+  return number ? BigInt(Math.round(Number(number) * 1024 ** 'MGT'.indexOf(unit))) : undefined;
+}
+
+export function time(atMs: number | bigint): string {
+  const at = new Date(Number(atMs));
+  const isToday = at.toDateString() === new Date().toDateString();
+  return at.toLocaleString(undefined, isToday ? { timeStyle: 'medium' } : { dateStyle: 'medium', timeStyle: 'short' });
+}
+
+export const count = (amount: number, what: string) => `${amount} ${what}${amount === 1 ? '' : 's'}`;
+
+/** `a, b, c and 4 more`. */
+export function some(names: string[]): string {
+  const named = names.length > 4 ? [...names.slice(0, 3), `${names.length - 3} more`] : names;
+  return new Intl.ListFormat('en-GB').format(named);
+}
+
+export const lines = (text: string) =>
+  text
+    .split('\n')
+    .map((line) => line.trim())
+    .filter(Boolean);
+
+export function vmState(vm: Vm): [word: string, tone: Tone] {
+  if (vm.deleting) return ['deleting', 'busy'];
+  const tones: Partial<Record<Vm_State, Tone>> = {
+    [Vm_State.RUNNING]: 'good',
+    [Vm_State.STOPPED]: 'off',
+    [Vm_State.PAUSED]: 'warn',
+    [Vm_State.PENDING]: 'warn',
+    [Vm_State.FROZEN]: 'bad',
+    [Vm_State.FAILED]: 'bad',
+    [Vm_State.UNKNOWN]: 'bad',
+  };
+  return [(Vm_State[vm.state] ?? 'unknown').toLowerCase(), tones[vm.state] ?? 'busy'];
+}
+
+export function hostState({ state, mode }: Host): [word: string, tone: Tone] {
+  if (state === Host_State.WITNESS) return ['witness', 'off'];
+  if (state === Host_State.NEW) return ['joining', 'busy'];
+  if (mode === Host_Mode.MAINTENANCE) return ['maintenance', 'off'];
+  if (mode === Host_Mode.SHUTTING_DOWN)
+    return state === Host_State.ALIVE ? ['shutting down', 'busy'] : ['switched off', 'off'];
+  if (state !== Host_State.ALIVE) return [state === Host_State.FENCED ? 'down' : 'silent', 'bad'];
+  return mode === Host_Mode.DRAINING ? ['draining', 'warn'] : ['alive', 'good'];
+}
+
+export function addresses(vm: Vm): string[] {
+  const given = vm.spec?.nics.map((nic) => nic.address) ?? [];
+  return [...new Set([...given, ...vm.guestAddresses])].filter(Boolean);
+}
+
+export const labelsOf = (vm: Vm) => Object.entries(vm.spec?.labels ?? {}).map(([key, value]) => `${key}=${value}`);

@@ -1,0 +1,195 @@
+// The hosts: all of them, one in detail, and how to add another.
+import { useRef } from 'preact/hooks';
+import { api, sentence } from '../api';
+import { hosts, status } from '../cluster';
+import { count, hostState, mebibytes, time } from '../format';
+import { type Host, Host_Mode, Host_State, LeavingVm_State } from '../gen/host_pb';
+import { attempt } from '../notices';
+import { Dialog, FormDialog, close, confirm, open } from '../parts/dialog';
+import { Check, Mistakes, useForm } from '../parts/form';
+import { Waiting, useLoaded } from '../parts/load';
+import { Copy, Facts, Heading, Meter, State, Table } from '../parts/show';
+import { go, route } from '../route';
+import { isAdmin } from '../session';
+
+export function HostCard({ host }: { host: Host }) {
+  const isAlive = host.state === Host_State.ALIVE;
+  return (
+    <div class="card host">
+      <div class="toolbar">
+        <a href={`#/hosts/${host.name}`}>{host.name}</a>
+        <State of={hostState(host)} />
+        {isAlive && <span class="muted end">{count(host.vms, 'VM')}</span>}
+      </div>
+      {isAlive && (
+        <Meter
+          label="Memory"
+          used={host.memoryUsedMb}
+          all={host.memoryMb}
+          text={`${mebibytes(host.memoryUsedMb)} of ${mebibytes(host.memoryMb)}`}
+        />
+      )}
+      {isAlive &&
+        host.poolPlaces.map(({ name, freeMb, sizeMb }) => (
+          <Meter
+            key={name}
+            label={`Pool ${name}`}
+            used={sizeMb - freeMb}
+            all={sizeMb}
+            text={`${mebibytes(freeMb)} free`}
+          />
+        ))}
+      {hostState(host)[1] === 'bad' && (
+        <p class="muted">Last heard {Math.round(Number(host.lastHeardMs) / 1000)} s ago.</p>
+      )}
+    </div>
+  );
+}
+
+export function Hosts() {
+  const [, name] = route.value;
+  const host = hosts.value.find((host) => host.name === name);
+  if (name) return host ? <HostView key={host.id} host={host} /> : <Heading title={`There is no host ${name}`} />;
+  const roleOf = (host: Host) => status.value?.members.find(({ name }) => name === host.name)?.role;
+  return (
+    <>
+      <Heading title="Hosts">
+        {isAdmin.value && (
+          <button class="primary" onClick={invite}>
+            Add a host
+          </button>
+        )}
+      </Heading>
+      <Table
+        label="Hosts"
+        items={hosts.value}
+        columns={{
+          Name: ({ name }) => <a href={`#/hosts/${name}`}>{name}</a>,
+          State: (host) => <State of={hostState(host)} />,
+          VMs: ({ vms }) => vms,
+          'CPUs given': ({ vcpus, vcpusUsed }) => vcpus > 0 && `${vcpusUsed} of ${vcpus}`,
+          'Memory given': ({ memoryMb, memoryUsedMb }) =>
+            memoryMb > 0 && `${mebibytes(memoryUsedMb)} of ${mebibytes(memoryMb)}`,
+          Address: ({ addresses }) => addresses[0],
+          Role: roleOf,
+          Version: ({ version }) => version,
+        }}
+      />
+    </>
+  );
+}
+
+const invite = () =>
+  attempt('invite a host', async () => open(<Invitation line={(await api.cluster.createToken({})).invitation} />));
+
+function Invitation({ line }: { line: string }) {
+  const before = useRef(hosts.value.map(({ id }) => id));
+  const joined = hosts.value.find(({ id }) => !before.current.includes(id));
+  return (
+    <Dialog title="Add a host">
+      <p>
+        Install the package of PlasmaVMC on the new host, and paste this there. It works once, within an hour, and is
+        worth a root password.
+      </p>
+      <Copy label="On the new host" text={`sudo plasmavmc cluster join ${line}`} />
+      <p role="status">
+        <State of={joined ? [`${joined.name} has joined.`, 'good'] : ['Waiting for the host…', 'busy']} />
+      </p>
+      <button onClick={close}>Close</button>
+    </Dialog>
+  );
+}
+
+function HostView({ host }: { host: Host }) {
+  const { id, name } = host;
+  const runsVms = host.state !== Host_State.WITNESS;
+  const fates = useLoaded(async () => (runsVms ? (await api.hosts.predictHostLoss({ id })).vms : []), [host.vms]);
+  const drain = () =>
+    confirm(
+      `Drain ${name}?`,
+      'Its VMs migrate to the other hosts while they run, and it gets no new ones.',
+      'Drain',
+      () => api.hosts.drainHost({ id }),
+    );
+  return (
+    <>
+      <Heading title={name} beside={<State of={hostState(host)} />}>
+        {isAdmin.value && runsVms && host.mode === Host_Mode.ACTIVE && <button onClick={drain}>Drain…</button>}
+        {isAdmin.value && host.mode !== Host_Mode.ACTIVE && (
+          <button onClick={() => attempt(`activate ${name}`, () => api.hosts.activateHost({ id }))}>Activate</button>
+        )}
+        {isAdmin.value && <button onClick={() => open(<Remove host={host} />)}>Remove…</button>}
+      </Heading>
+      {host.warnings.map((text) => (
+        <p class="banner warn">{sentence(text)}</p>
+      ))}
+      <Table
+        label="VMs that leave"
+        items={host.leaving}
+        columns={{
+          Leaving: ({ vm }) => <a href={`#/vms/${vm}`}>{vm}</a>,
+          State: ({ state, text }) => `${LeavingVm_State[state].toLowerCase()}${text && `: ${text}`}`,
+        }}
+      />
+      <div class="columns">
+        <div class="card">
+          <Facts
+            of={{
+              Address: host.addresses.join('\n'),
+              CPUs: host.vcpus > 0 && `${host.vcpusUsed} of ${host.vcpus} given to VMs`,
+              Memory:
+                host.memoryMb > 0 && `${mebibytes(host.memoryUsedMb)} of ${mebibytes(host.memoryMb)} given to VMs`,
+              Pools: host.poolPlaces
+                .map(
+                  (pool) =>
+                    `${pool.name}${pool.shared ? ', shared' : ''}: ${mebibytes(pool.freeMb)} of ${mebibytes(pool.sizeMb)} free`,
+                )
+                .join('\n'),
+              Networks: host.networks.join(', '),
+              Accelerator: host.accelerator,
+              'CPU model': host.cpuModel,
+              Version: host.version,
+              'Last fenced': host.fencedAtMs > 0 && `${time(host.fencedAtMs)}: ${host.fencedBecause}`,
+            }}
+          />
+        </div>
+        <section>
+          <h2>If it died now</h2>
+          <Waiting {...fates} />
+          <Table
+            label="If it died now"
+            items={fates.data}
+            empty="No VM would notice."
+            columns={{
+              VM: ({ vm }) => <a href={`#/vms/${vm}`}>{vm}</a>,
+              'Then on': ({ host }) => host || <State of={['nowhere', 'bad']} />,
+              'What happens': ({ text }) => text,
+            }}
+          />
+        </section>
+      </div>
+    </>
+  );
+}
+
+function Remove({ host }: { host: Host }) {
+  const form = useForm({ dead: '' });
+  const isSilent = [Host_State.SILENT, Host_State.FENCED].includes(host.state);
+  async function send({ dead }: typeof form.values) {
+    Mistakes.check({ dead: isSilent && !dead && 'Confirm this first.' });
+    await api.cluster.removeHost({ id: host.id, dead: !!dead });
+    go('hosts');
+  }
+  return (
+    <FormDialog title={`Remove ${host.name} from the cluster?`} form={form} action="Remove" send={send} isDangerous>
+      <p>
+        {isSilent
+          ? 'Its VMs start elsewhere. If it still runs them, they run twice.'
+          : 'It must have no VMs: drain it first.'}
+      </p>
+      {(isSilent || host.state === Host_State.WITNESS) && (
+        <Check label="It is switched off, and will never come back" {...form.field('dead')} />
+      )}
+    </FormDialog>
+  );
+}

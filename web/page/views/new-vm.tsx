@@ -1,0 +1,235 @@
+// A new VM in one form. Beside it: the same as a command, and as a file for `plasmavmc apply`.
+import { signal, useSignal } from '@preact/signals';
+import { useRef } from 'preact/hooks';
+import { api, pause } from '../api';
+import { hosts, isUnderWay, rows } from '../cluster';
+import { lines, parseSize } from '../format';
+import type { Operation } from '../gen/operation_pb';
+import { Firmware } from '../gen/spec_pb';
+import { Check, Field, Form, Mistakes, useForm } from '../parts/form';
+import { Waiting, useLoaded } from '../parts/load';
+import { Copy, Heading } from '../parts/show';
+import { go } from '../route';
+import { Progress } from './activity';
+import { LABELS_HINT, NAME_RULE, mistakesIn, parseLabels, wrongSize } from './vm/fields';
+
+const DEFAULTS = {
+  name: '',
+  image: '',
+  vcpus: '2',
+  memory: '2G',
+  size: '20G',
+  network: 'private',
+  keys: '',
+  pool: 'default',
+  copies: '',
+  uefi: '',
+  labels: '',
+};
+/** The field of the form for a field of the request. */
+const FIELDS: [RegExp, keyof Values][] = [
+  [/^name/, 'name'],
+  [/^vcpus/, 'vcpus'],
+  [/^memory/, 'memory'],
+  [/size_mb$/, 'size'],
+  [/image$|iso$/, 'image'],
+  [/pool$/, 'pool'],
+  [/^nics/, 'network'],
+  [/^cloud_init/, 'keys'],
+  [/^copies/, 'copies'],
+  [/^labels/, 'labels'],
+];
+const SHOWN_WITHIN_MS = 5000;
+
+type Values = typeof DEFAULTS;
+
+const draft = signal<Partial<Values>>({});
+
+function requestFor(
+  { name, image, vcpus, memory, size, network, keys, pool, copies, uefi, labels }: Values,
+  isIso: boolean,
+) {
+  const location = { location: { case: 'volume', value: { pool, volume: `${name}-root` } } } as const;
+  return {
+    name,
+    vcpus: Number(vcpus),
+    memoryMb: parseSize(memory),
+    copies: Number(copies),
+    labels: parseLabels(labels),
+    firmware: uefi ? Firmware.UEFI : Firmware.BIOS,
+    disks: [{ name: 'root', location, sizeMb: parseSize(size), image: isIso ? '' : image }],
+    cdroms: isIso ? [{ name: 'cd0', iso: image }] : [],
+    nics: [{ name: 'net0', network: { case: 'named', value: network } as const }],
+    cloudInit: isIso ? undefined : { sshKeys: lines(keys) },
+  };
+}
+
+function commandFor(values: Values, isIso: boolean): string {
+  const quoted = (text: string) => (/^[\w.=/-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`);
+  const flag = (name: string, value: string) => `--${name} ${quoted(value)}`;
+  const changed = (['vcpus', 'memory', 'pool', 'copies'] as const).filter((name) => values[name] !== DEFAULTS[name]);
+  const words = [
+    `plasmavmc vm create ${quoted(values.name || 'NAME')}`,
+    flag(isIso ? 'iso' : 'image', values.image),
+    flag('size', values.size),
+    ...changed.map((name) => flag(name, values[name])),
+    values.network !== DEFAULTS.network && flag('nic', `network=${values.network}`),
+    values.uefi && '--uefi',
+    ...Object.entries(parseLabels(values.labels)).map((label) => flag('label', label.join('='))),
+    ...lines(isIso ? '' : values.keys).map((key) => flag('ssh-key', key)),
+  ];
+  return words.filter(Boolean).join(' ');
+}
+
+function fileFor(values: Values, isIso: boolean, isMissing: boolean): string {
+  const [name, keys, labels] = [values.name || 'NAME', lines(isIso ? '' : values.keys), parseLabels(values.labels)];
+  const location = values.pool === DEFAULTS.pool ? '' : `, location: {volume: {pool: ${values.pool}}}`;
+  const fields = [
+    `vcpus: ${values.vcpus}`,
+    `memory_mb: ${parseSize(values.memory) ?? values.memory}`,
+    `disks:\n      root: {${isIso ? '' : `image: ${values.image}, `}size_mb: ${parseSize(values.size) ?? values.size}${location}}`,
+    isIso && `cdroms:\n      cd0: {iso: ${values.image}}`,
+    `nics:\n      net0: {named: ${values.network}}`,
+    values.copies && `copies: ${values.copies}`,
+    values.uefi && 'firmware: uefi',
+    lines(values.labels).length && `labels: ${JSON.stringify(labels)}`,
+    keys.length && `cloud_init:\n      ssh_keys: ${JSON.stringify(keys)}`,
+  ];
+  const images = isMissing ? `images:\n  ${values.image}: {}\n` : '';
+  return `environment: ${name}\n${images}vms:\n  ${name}:\n    ${fields.filter(Boolean).join('\n    ')}`;
+}
+
+async function choices() {
+  const [{ images }, { offers }, { networks }, { sshKeys }] = await Promise.all([
+    api.images.listImages({}),
+    api.images.listOffers({}),
+    api.networks.listNetworks({}),
+    api.cluster.setSshKeys({}),
+  ]);
+  return {
+    images,
+    offers: offers.filter((offer) => images.every(({ name }) => name !== offer.name)),
+    networks,
+    sshKeys,
+  };
+}
+
+export function NewVm() {
+  const loaded = useLoaded(choices, [], 30_000);
+  const { images = [], offers = [], networks = [], sshKeys = [] } = loaded.data ?? {};
+  const first = images.find(({ iso }) => !iso) ?? offers.find(({ name }) => name.startsWith('debian')) ?? offers[0];
+  const network = networks.find(({ name }) => name === DEFAULTS.network) ?? networks[0];
+  const form = useForm(
+    { ...DEFAULTS, image: first?.name ?? '', network: network?.name ?? '' },
+    (path) => FIELDS.find(([pattern]) => pattern.test(path))?.[1],
+    draft,
+  );
+  const image = images.find(({ name }) => name === form.values.image);
+  const isIso = !!image?.iso;
+  const pools = new Set(hosts.value.flatMap((host) => host.pools));
+  const pull = useSignal<Operation>();
+  // If the answer is lost, the same request does not make a second VM.
+  const sent = useRef({ values: '', requestId: '' });
+
+  async function download({ image: name, pool }: Values) {
+    try {
+      for (pull.value = await api.images.pullImage({ name, pool }); isUnderWay(pull.value); await pause(500)) {
+        pull.value = await api.operations.getOperation({ id: pull.value.id });
+      }
+      Mistakes.check({ image: pull.value.error && `It could not be downloaded: ${pull.value.error.message}` });
+    } finally {
+      pull.value = undefined;
+    }
+  }
+
+  async function send(values: Values) {
+    const isRepeated = sent.current.values === JSON.stringify(values);
+    const isTaken = !isRepeated && rows.value.some(({ vm }) => vm.value.name === values.name && !vm.value.deleting);
+    const wrongKey = !isIso && lines(values.keys).some((key) => !/^(ssh-|ecdsa-|sk-)\S+ \S/.test(key));
+    Mistakes.check({
+      ...mistakesIn(values),
+      ...(isTaken && { name: 'A VM has this name already.' }),
+      size: wrongSize(values.size),
+      keys: wrongKey && 'Paste public keys, which begin like ssh-ed25519 AAAA.',
+    });
+    if (!image) await download(values);
+    if (!isRepeated) sent.current = { values: JSON.stringify(values), requestId: crypto.randomUUID() };
+    const { id } = await api.vms.createVm({ ...requestFor(values, isIso), requestId: sent.current.requestId });
+    for (let ms = 0; ms < SHOWN_WITHIN_MS && rows.value.every((row) => row.id !== id); ms += 25) await pause(25);
+    if (location.hash === '#/new') go(`vms/${id}`);
+  }
+
+  const keysHint = sshKeys.length
+    ? 'If this is empty, the guest gets the keys of the cluster.'
+    : 'Paste the content of ~/.ssh/id_ed25519.pub. For the console, you can set a password later.';
+  return (
+    <>
+      <Heading title="New VM" />
+      <Waiting {...loaded} />
+      {loaded.data && (
+        <div class="columns even">
+          <div class="card">
+            <Form form={form} action="Create and start" send={send}>
+              <Field label="Name" hint={NAME_RULE} {...form.field('name')} />
+              <Field
+                label="Image"
+                hint={
+                  image
+                    ? isIso
+                      ? 'You install it on the screen of the VM.'
+                      : ''
+                    : 'It is downloaded from its publisher first.'
+                }
+                {...form.field('image')}
+                options={[
+                  ...images.map(({ name, iso }) => [name, iso ? `${name} (ISO)` : name] as const),
+                  ...offers.map(({ name, title }) => [name, `${title} (download)`] as const),
+                ]}
+              />
+              <div class="row">
+                <Field label="CPUs" {...form.field('vcpus')} />
+                <Field label="Memory" {...form.field('memory')} />
+                <Field label="Disk" {...form.field('size')} />
+              </div>
+              <Field
+                label="Network"
+                options={networks.map(({ name, subnet }) => [
+                  name,
+                  subnet ? `${name} (${subnet}, reached through the hosts)` : `${name} (like the hosts)`,
+                ])}
+                {...form.field('network')}
+              />
+              {!isIso && <Field label="SSH keys" rows={3} hint={keysHint} {...form.field('keys')} />}
+              <details>
+                <summary>More</summary>
+                <div class="row">
+                  <Field label="Pool" options={[...pools].map((name) => [name, name])} {...form.field('pool')} />
+                  <Field
+                    label="Replica of the disk"
+                    options={[
+                      ['', 'if there is room'],
+                      ['2', 'yes'],
+                      ['1', 'no'],
+                    ]}
+                    {...form.field('copies')}
+                  />
+                </div>
+                <Check label="UEFI instead of BIOS" {...form.field('uefi')} />
+                <Field label="Labels" rows={2} hint={LABELS_HINT} {...form.field('labels')} />
+              </details>
+              {pull.value && (
+                <p class="toolbar" role="status">
+                  Image <Progress of={pull.value} />
+                </p>
+              )}
+            </Form>
+          </div>
+          <div>
+            <Copy label="The same as a command" text={commandFor(form.values, isIso)} />
+            <Copy label="The same as a file for plasmavmc apply" text={fileFor(form.values, isIso, !image)} />
+          </div>
+        </div>
+      )}
+    </>
+  );
+}

@@ -1,0 +1,136 @@
+// All VMs. The browser lays out only the rows that it shows, so the table needs no pages.
+//
+// Rows are grids, and browsers may then no longer take the table for one. So its roles are written out.
+import { computed, signal, useComputed } from '@preact/signals';
+import { type Row, rows } from '../cluster';
+import { addresses, count, mebibytes, vmState } from '../format';
+import { type Vm, Vm_State } from '../gen/vm_pb';
+import { State } from '../parts/show';
+import { isOperator } from '../session';
+import { matches } from './search';
+import { VmActions } from './vm/actions';
+
+const filter = signal('');
+const ticked = signal<ReadonlySet<string>>(new Set());
+const shown = computed(() =>
+  filter.value ? rows.value.filter((row) => matches(row.vm.value, filter.value)) : rows.value,
+);
+/** Nothing happens to a VM that the filter hides. */
+const selected = computed(() => shown.value.filter(({ id }) => ticked.value.has(id)));
+
+function toggle(id: string) {
+  const next = new Set(ticked.value);
+  if (!next.delete(id)) next.add(id);
+  ticked.value = next;
+}
+
+function Replica({ vm }: { vm: Vm }) {
+  if (!vm.replication || !vm.powerOn) return null;
+  return <State of={vm.replication.inSync.length > 1 ? ['in sync', 'good'] : ['not in sync', 'warn']} />;
+}
+
+function problemOf(vm: Vm): string {
+  const isPlain = vm.state === Vm_State.RUNNING || vm.state === Vm_State.STOPPED;
+  return (isPlain ? '' : vm.reason) || vm.conditions[0]?.text || vm.cloudInit?.errors[0] || '';
+}
+
+function Use({ percent, of }: { percent: Row['cpu']; of: string }) {
+  return (
+    <>
+      {percent.value}
+      <span class="muted">
+        {percent.value && ' of '}
+        {of}
+      </span>
+    </>
+  );
+}
+
+function VmRow({ row }: { row: Row }) {
+  const vm = row.vm.value;
+  const isTicked = useComputed(() => ticked.value.has(row.id));
+  const note = row.step.value || problemOf(vm) || row.move.value;
+  return (
+    <tr role="row">
+      <td role="cell">
+        <input type="checkbox" aria-label={`Select ${vm.name}`} checked={isTicked} onChange={() => toggle(row.id)} />
+      </td>
+      <th role="rowheader">
+        <a href={`#/vms/${vm.id}`}>{vm.name}</a>
+      </th>
+      <td role="cell">
+        <State of={vmState(vm)} />
+      </td>
+      <td role="cell">{vm.host}</td>
+      <td role="cell">{addresses(vm)[0]}</td>
+      <td role="cell">
+        <Use percent={row.cpu} of={`${vm.spec?.vcpus}`} />
+      </td>
+      <td role="cell">
+        <Use percent={row.memory} of={mebibytes(vm.spec?.memoryMb ?? 0)} />
+      </td>
+      <td role="cell">
+        <Replica vm={vm} />
+      </td>
+      <td role="cell" class="muted" title={note}>
+        {note}
+      </td>
+    </tr>
+  );
+}
+
+function Toolbar() {
+  return (
+    <div class="toolbar">
+      <h2>{selected.value.length ? `${selected.value.length} selected` : count(shown.value.length, 'VM')}</h2>
+      <input
+        type="search"
+        aria-label="Filter VMs"
+        placeholder="Filter: name, host, state, label"
+        value={filter}
+        onInput={({ currentTarget }) => (filter.value = currentTarget.value)}
+      />
+      {isOperator.value && selected.value.length > 0 && (
+        <div class="buttons">
+          <VmActions vms={selected.value.map((row) => row.vm.value)} />
+        </div>
+      )}
+    </div>
+  );
+}
+
+function SelectAll() {
+  const isAll = selected.value.length > 0 && selected.value.length === shown.value.length;
+  const tick = () => (ticked.value = new Set(isAll ? [] : shown.value.map(({ id }) => id)));
+  return <input type="checkbox" aria-label="Select all" checked={isAll} onChange={tick} />;
+}
+
+const Body = () => (
+  <tbody role="rowgroup">
+    {shown.value.map((row) => (
+      <VmRow key={row.id} row={row} />
+    ))}
+  </tbody>
+);
+
+export function VmTable() {
+  if (!rows.value.length) return null;
+  return (
+    <section aria-label="VMs">
+      <Toolbar />
+      <table class="vms card" role="table" aria-label="VMs">
+        <thead role="rowgroup">
+          <tr role="row">
+            <td role="cell">
+              <SelectAll />
+            </td>
+            {['Name', 'State', 'Host', 'Address', 'CPUs', 'Memory', 'Replica', 'Note'].map((name) => (
+              <th role="columnheader">{name}</th>
+            ))}
+          </tr>
+        </thead>
+        <Body />
+      </table>
+    </section>
+  );
+}

@@ -1,0 +1,96 @@
+// The buttons that act on one VM, or on several. Each concerns only the VMs whose state allows it.
+import { api } from '../../api';
+import { hosts } from '../../cluster';
+import { hostState, some } from '../../format';
+import { type Vm, Vm_State } from '../../gen/vm_pb';
+import { attempt } from '../../notices';
+import { FormDialog, confirm, open } from '../../parts/dialog';
+import { Check, Field, useForm } from '../../parts/form';
+import { useLoaded } from '../../parts/load';
+
+const namesOf = (vms: Vm[]) => some(vms.map(({ name }) => name));
+
+function each(vms: Vm[], verb: string, call: (id: string) => Promise<unknown>) {
+  return Promise.all(vms.map(({ id, name }) => attempt(`${verb} ${name}`, () => call(id))));
+}
+
+export function VmActions({ vms }: { vms: Vm[] }) {
+  const inState = (...states: Vm_State[]) => vms.filter((vm) => states.includes(vm.state) && !vm.deleting);
+  const { RUNNING, PAUSED, STOPPED, FAILED } = Vm_State;
+  const actions: [label: string, vms: Vm[], act: (vms: Vm[]) => unknown][] = [
+    ['Start', inState(STOPPED, FAILED), (vms) => each(vms, 'start', (id) => api.vms.startVm({ id }))],
+    ['Resume', inState(PAUSED), (vms) => each(vms, 'resume', (id) => api.vms.resumeVm({ id }))],
+    ['Shut down', inState(RUNNING), (vms) => each(vms, 'shut down', (id) => api.vms.stopVm({ id }))],
+    ['Reboot', inState(RUNNING), (vms) => each(vms, 'reboot', (id) => api.vms.rebootVm({ id }))],
+    ['Migrate…', hosts.value.length > 1 ? inState(RUNNING, STOPPED) : [], (vms) => open(<Migrate vms={vms} />)],
+    ['Power off…', vms.filter((vm) => vm.state !== STOPPED && !vm.deleting), powerOff],
+    ['Delete…', vms.filter((vm) => !vm.deleting), (vms) => open(<Delete vms={vms} />)],
+  ];
+  return (
+    <>
+      {actions.map(
+        ([label, vms, act]) =>
+          vms.length > 0 && (
+            <button key={label} onClick={() => act(vms)}>
+              {label}
+            </button>
+          ),
+      )}
+    </>
+  );
+}
+
+function powerOff(vms: Vm[]) {
+  const consequence = 'This is like pulling the plug: what the guest has not written to its disks is lost.';
+  confirm(`Power off ${namesOf(vms)}?`, consequence, 'Power off', () =>
+    each(vms, 'power off', (id) => api.vms.stopVm({ id, force: true })),
+  );
+}
+
+function Migrate({ vms }: { vms: Vm[] }) {
+  const form = useForm({ host: '' });
+  const only = vms.length === 1 ? vms[0] : undefined;
+  const verdicts = useLoaded(async () => (only ? (await api.vms.explainVm({ id: only.id })).hosts : [])).data;
+  const targets = hosts.value.filter(
+    (host) => hostState(host)[1] === 'good' && vms.some((vm) => vm.host !== host.name),
+  );
+  const against = verdicts?.find(({ host, fits }) => host === form.values.host && !fits)?.reasons.join('; ');
+  function send({ host }: typeof form.values) {
+    const migrate = (id: string) =>
+      api.vms.migrateVm({ id, host, cold: vms.some((vm) => vm.id === id && vm.state === Vm_State.STOPPED) });
+    // The refusal for one VM is shown in the dialog, where another host can be chosen.
+    if (only) return migrate(only.id);
+    return each(
+      vms.filter((vm) => vm.host !== host),
+      'migrate',
+      migrate,
+    );
+  }
+  return (
+    <FormDialog title={`Migrate ${namesOf(vms)}`} form={form} action="Migrate" send={send}>
+      <p>A guest that runs keeps its memory and its connections. If this fails, it runs on where it is.</p>
+      <Field
+        label="To"
+        options={[['', 'the best host'], ...targets.map(({ name }) => [name, name] as const)]}
+        hint={against && `As it is now: ${against}.`}
+        {...form.field('host')}
+      />
+    </FormDialog>
+  );
+}
+
+function Delete({ vms }: { vms: Vm[] }) {
+  const form = useForm({ keep: '' });
+  const force = vms.some((vm) => vm.state !== Vm_State.STOPPED);
+  const send = ({ keep }: typeof form.values) =>
+    each(vms, 'delete', (id) => api.vms.deleteVm({ id, force, keepDisks: !!keep }));
+  return (
+    <FormDialog title={`Delete ${namesOf(vms)}?`} form={form} action="Delete" send={send} isDangerous>
+      <p>
+        {force && 'What runs is powered off first. '}
+        {form.values.keep ? 'The disks stay in their pools.' : 'All data on the disks is lost for good.'}
+      </p>
+      <Check label="Keep the disks" {...form.field('keep')} />
+    </FormDialog>
+  );
+}

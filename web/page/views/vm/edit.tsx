@@ -1,0 +1,172 @@
+// Changes a VM, and says beforehand what takes effect at once and what at the next start.
+import { useSignal } from '@preact/signals';
+import { useEffect, useRef } from 'preact/hooks';
+import { api } from '../../api';
+import { labelsOf, parseSize, some, typedSize } from '../../format';
+import { AgentPolicy, HaPolicy } from '../../gen/spec_pb';
+import type { Vm } from '../../gen/vm_pb';
+import { Check, Field, Form, Mistakes, useForm } from '../../parts/form';
+import { LABELS_HINT, mistakesIn, parseLabels, wrongSize } from './fields';
+
+const PREVIEW_AFTER_MS = 250;
+/** For each field of the form: the field of the specification, and its name for people. */
+const FIELDS: Record<string, [path: string, name: string]> = {
+  name: ['name', 'the name'],
+  vcpus: ['vcpus', 'the CPUs'],
+  memory: ['memory_mb', 'the memory'],
+  copies: ['copies', 'the replica'],
+  ha: ['ha', 'failover'],
+  agent: ['agent', 'how it is shut down'],
+  protected: ['protected', 'the protection'],
+  labels: ['labels', 'the labels'],
+  notes: ['notes', 'the notes'],
+};
+const about = (field: string) => FIELDS[field] ?? [field, `the size of ${field.replace('disks.', 'disk ')}`];
+
+const AGENT_POLICIES = [
+  [`${AgentPolicy.REQUIRED}`, 'through the guest agent'],
+  [`${AgentPolicy.OPTIONAL}`, 'through the agent, or else the power button'],
+  [`${AgentPolicy.NONE}`, 'with the power button: it has no agent'],
+] as const;
+
+function valuesOf(vm: Vm) {
+  const { vcpus = 0, memoryMb = 0n, copies = 1, ha = 0, agent = 0, notes = '', disks = [] } = vm.spec ?? {};
+  const fixed = {
+    name: vm.name,
+    vcpus: `${vcpus}`,
+    memory: typedSize(memoryMb),
+    copies: copies > 1 ? 'yes' : '',
+    ha: `${ha}`,
+    agent: `${agent}`,
+    protected: vm.spec?.protected ? 'yes' : '',
+    labels: labelsOf(vm).join('\n'),
+    notes,
+  };
+  const sizes: Record<string, string> = Object.fromEntries(
+    disks.map(({ name, sizeMb }) => [`disks.${name}`, typedSize(sizeMb)]),
+  );
+  return Object.assign(sizes, fixed);
+}
+
+/** Only the changed fields are sent, so that what somebody else has changed meanwhile stays. */
+function requestFor(vm: Vm, values: ReturnType<typeof valuesOf>, changed: string[]) {
+  const sizes = changed.filter((field) => field.startsWith('disks.'));
+  Mistakes.check({
+    ...mistakesIn(values),
+    ...Object.fromEntries(sizes.map((field) => [field, wrongSize(values[field] ?? '')])),
+  });
+  const spec = {
+    name: values.name,
+    vcpus: Number(values.vcpus),
+    memoryMb: parseSize(values.memory),
+    copies: values.copies ? 2 : 1,
+    ha: Number(values.ha),
+    agent: Number(values.agent),
+    protected: !!values.protected,
+    labels: parseLabels(values.labels),
+    notes: values.notes,
+    disks: vm.spec?.disks.map((disk) => ({
+      ...disk,
+      sizeMb: parseSize(values[`disks.${disk.name}`] ?? '') ?? disk.sizeMb,
+    })),
+  };
+  const paths = [...new Set(changed.map((field) => FIELDS[field]?.[0] ?? 'disks'))];
+  return { id: vm.id, spec, updateMask: { paths }, generation: vm.generation };
+}
+
+export function Edit({ vm }: { vm: Vm }) {
+  const [stored, disks] = [valuesOf(vm), vm.spec?.disks ?? []];
+  const form = useForm(stored, (path) => {
+    const disk = disks[Number(path.match(/^disks\[(\d+)/)?.[1])];
+    return disk ? `disks.${disk.name}` : Object.keys(FIELDS).find((field) => path.split(/[.[]/)[0] === about(field)[0]);
+  });
+  const changed = Object.keys(stored).filter((field) => stored[field] !== form.values[field]);
+  // The labels are sent as a whole, so the user has to know the latest ones.
+  const seenLabels = useRef(stored.labels);
+  if (!changed.includes('labels')) seenLabels.current = stored.labels;
+  const later = useSignal<string[]>();
+  useEffect(() => {
+    later.value = undefined;
+    let isWanted = true;
+    const timer = setTimeout(async () => {
+      try {
+        const preview = changed.length
+          ? await api.vms.previewVmUpdate(requestFor(vm, form.values, changed))
+          : undefined;
+        if (!isWanted) return;
+        later.value = preview?.atNextStart;
+        form.show();
+      } catch (error) {
+        if (isWanted) form.show(error);
+      }
+    }, PREVIEW_AFTER_MS);
+    return () => {
+      isWanted = false;
+      clearTimeout(timer);
+    };
+  }, [JSON.stringify(form.values), vm.pid]);
+  const named = (waits: boolean) =>
+    changed
+      .map(about)
+      .filter(([path]) => later.value?.includes(path) === waits)
+      .map(([, name]) => name);
+  async function send(values: typeof form.values) {
+    if (!changed.length) return 'Nothing has changed.';
+    const isStale = seenLabels.current !== stored.labels;
+    seenLabels.current = stored.labels;
+    Mistakes.check({
+      labels:
+        isStale && `Somebody has changed them to: ${labelsOf(vm).join(', ') || 'none'}. Save again to replace these.`,
+    });
+    await api.vms.updateVm(requestFor(vm, values, changed));
+    return named(true).length ? 'Saved. Shut the VM down and start it to apply all of it.' : 'Saved.';
+  }
+  const policies = [
+    [`${HaPolicy.AUTO}`, 'if possible'],
+    [`${HaPolicy.ON}`, 'always'],
+    [`${HaPolicy.OFF}`, 'never'],
+  ] as const;
+  return (
+    <div class="card narrow">
+      <Form
+        form={form}
+        action="Save"
+        send={send}
+        buttons={
+          changed.length > 0 && (
+            <button type="button" onClick={form.reset}>
+              Undo
+            </button>
+          )
+        }
+      >
+        <Field label="Name" {...form.field('name')} />
+        <div class="row">
+          <Field label="CPUs" {...form.field('vcpus')} />
+          <Field label="Memory" {...form.field('memory')} />
+          {disks.map(({ name }) => (
+            <Field key={name} label={`Disk ${name}`} hint="Disks only grow." {...form.field(`disks.${name}`)} />
+          ))}
+        </div>
+        <Field label="Start on another host if its own dies" options={policies} {...form.field('ha')} />
+        <Field label="Shut down and reboot" options={AGENT_POLICIES} {...form.field('agent')} />
+        {disks.length > 0 && <Check label="Keep a replica of the disks on a second host" {...form.field('copies')} />}
+        <Check label="Protect it from deletion" {...form.field('protected')} />
+        <Field label="Labels" rows={2} hint={LABELS_HINT} {...form.field('labels')} />
+        <Field label="Notes" rows={4} {...form.field('notes')} />
+        <div role="status" class="preview">
+          {named(false).length > 0 && (
+            <p>
+              <strong>At once:</strong> {some(named(false))}.
+            </p>
+          )}
+          {named(true).length > 0 && (
+            <p>
+              <strong>At the next start:</strong> {some(named(true))}.
+            </p>
+          )}
+        </div>
+      </Form>
+    </div>
+  );
+}

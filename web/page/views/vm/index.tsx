@@ -1,0 +1,150 @@
+// One VM.
+import { api, sentence } from '../../api';
+import { rows } from '../../cluster';
+import { addresses, count, labelsOf, mebibytes, time, vmState } from '../../format';
+import type { Disk, Nic } from '../../gen/spec_pb';
+import type { Vm } from '../../gen/vm_pb';
+import { Waiting, useLoaded } from '../../parts/load';
+import { Facts, Heading, State, Table, Tabs } from '../../parts/show';
+import { route } from '../../route';
+import { isOperator } from '../../session';
+import { Activity } from '../activity';
+import { Events } from '../log';
+import { VmActions } from './actions';
+import { Charts } from './charts';
+import { Console } from './console';
+import { Edit } from './edit';
+
+export function VmView() {
+  const [, id = '', asked = ''] = route.value;
+  const row = rows.value.find((row) => row.id === id || row.vm.peek().name === id);
+  if (!row) {
+    return (
+      <>
+        <Heading title="There is no such VM" />
+        <p>
+          It was deleted, or you may not see it. <a href="#/">Back to all VMs</a>
+        </p>
+      </>
+    );
+  }
+  const vm = row.vm.value;
+  const mayUse = isOperator.value;
+  const tabs = {
+    '': 'Summary',
+    serial: mayUse && 'Console',
+    screen: mayUse && 'Screen',
+    edit: mayUse && 'Edit',
+    why: 'Why here',
+    events: 'Events',
+  };
+  const tab = Object.hasOwn(tabs, asked) ? asked : '';
+  return (
+    <>
+      <Heading
+        title={vm.name}
+        beside={
+          <span role="status">
+            <State of={vmState(vm)} />
+            {vm.host && (
+              <>
+                {' '}
+                on <a href={`#/hosts/${vm.host}`}>{vm.host}</a>
+              </>
+            )}
+          </span>
+        }
+      >
+        {mayUse && <VmActions vms={[vm]} />}
+      </Heading>
+      {vm.reason && vmState(vm)[1] !== 'good' && <p class="muted">{sentence(vm.reason)}</p>}
+      <Activity isMeant={({ vmId }) => vmId === vm.id} />
+      <Tabs base={`vms/${id}`} tabs={tabs} current={tab} />
+      {tab === '' && <Summary vm={vm} />}
+      {(tab === 'serial' || tab === 'screen') && <Console key={tab} kind={tab} vm={vm} />}
+      {tab === 'edit' && <Edit vm={vm} />}
+      {tab === 'why' && <Why vm={vm} />}
+      {tab === 'events' && <Events vm={vm.id} />}
+    </>
+  );
+}
+
+function diskText({ name, sizeMb, location, image }: Disk): string {
+  const place = location?.location;
+  return `${name}: ${mebibytes(sizeMb)} in ${place?.case === 'volume' ? `pool ${place.value.pool}` : place?.value}${image && `, from ${image}`}`;
+}
+
+const nicText = ({ name, network, mac }: Nic) =>
+  `${name}: ${network.case === 'user' ? 'user network' : network.value}, ${mac}`;
+
+function Summary({ vm }: { vm: Vm }) {
+  const { spec } = vm;
+  const isProtected = vm.leased && (vm.replication?.inSync.length ?? 2) > 1;
+  const failover = isProtected ? 'starts on another host if this one dies' : 'waits for its host if that dies';
+  const facts = {
+    Address: addresses(vm).join('\n'),
+    'Log in': spec?.cloudInit && <code>plasmavmc vm ssh {vm.name}</code>,
+    Size: spec && `${count(spec.vcpus, 'CPU')}, ${mebibytes(spec.memoryMb)}`,
+    Disks: spec?.disks.map(diskText).join('\n'),
+    Replica: vm.replication?.summary,
+    Failover: vm.pid > 0 && failover,
+    Network: spec?.nics.map(nicText).join('\n'),
+    'Exposed ports': spec?.exposedPorts.map(({ port, guestPort }) => `${port} to ${guestPort}`).join(', '),
+    'Guest agent': vm.pid > 0 && vm.agent.replace('not_asked', 'has not answered yet').replace('_', ' '),
+    Attention: [...vm.conditions.map(({ text }) => text), ...(vm.cloudInit?.errors ?? [])].join('\n'),
+    Labels: labelsOf(vm).join('\n'),
+    Notes: spec?.notes,
+    Created: `${time(vm.createdAtMs)}, as number ${vm.vmid}`,
+  };
+  return (
+    <div class="columns">
+      <div class="card">
+        <Facts of={facts} />
+      </div>
+      {vm.pid > 0 ? <Charts vm={vm} /> : <p class="muted">There are charts while it runs.</p>}
+    </div>
+  );
+}
+
+function Why({ vm }: { vm: Vm }) {
+  const loaded = useLoaded(() => api.vms.explainVm({ id: vm.id }), [vm.state, vm.host]);
+  const { summary, decisions, hosts } = loaded.data ?? {};
+  return (
+    <>
+      <Waiting {...loaded} />
+      {summary && <p class="lead">{sentence(summary)}</p>}
+      <h2>Where it could start now</h2>
+      <Table
+        label="Hosts"
+        items={hosts}
+        columns={{
+          Host: ({ host }) => host,
+          Fits: ({ fits }) => <State of={fits ? ['yes', 'good'] : ['no', 'off']} />,
+          'Why not': ({ reasons }) => reasons.join('; '),
+        }}
+      />
+      <h2>What the cluster has decided</h2>
+      <Table
+        label="Decisions"
+        items={decisions}
+        empty="Nothing that is still known."
+        columns={{
+          When: ({ atMs }) => time(atMs),
+          Decision: ({ text, evidence }) => (
+            <>
+              {sentence(text)}
+              {evidence.length > 0 && (
+                <details class="muted">
+                  <summary>Evidence</summary>
+                  {evidence.map((fact) => (
+                    <div>{fact}</div>
+                  ))}
+                </details>
+              )}
+            </>
+          ),
+        }}
+      />
+    </>
+  );
+}

@@ -1,0 +1,47 @@
+// The users of cloud images have no password, and so cannot log in on a console. This gives one to a user.
+import { api } from '../../api';
+import type { Vm } from '../../gen/vm_pb';
+import { Dialog, FormDialog, close, open } from '../../parts/dialog';
+import { Field, Mistakes, useForm } from '../../parts/form';
+
+/** The password comes on standard input, where other programs of the guest do not see it. */
+const SCRIPT = `user=$1
+[ "$user" ] || user=$(awk -F: '$3 == 1000 { print $1 }' /etc/passwd)
+{ printf %s: "$user"; cat; } | chpasswd >&2 && printf %s "$user"`;
+
+export function GuestPassword({ vm }: { vm: Vm }) {
+  const form = useForm({ user: vm.spec?.cloudInit?.user ?? '', password: '' });
+  async function send({ user, password }: typeof form.values) {
+    Mistakes.check({
+      user: !/^[\w.-]*$/.test(user) && 'Type the name of a user.',
+      password: !password && 'Type a password.',
+    });
+    const request = {
+      id: vm.id,
+      program: 'sh',
+      arguments: ['-c', SCRIPT, 'sh', user],
+      input: new TextEncoder().encode(`${password}\n`),
+    };
+    let [name, complaint] = ['', ''];
+    for await (const { stdout, stderr } of api.guests.execInGuest(request)) {
+      name += new TextDecoder().decode(stdout);
+      complaint += new TextDecoder().decode(stderr);
+    }
+    Mistakes.check({ user: !name && `The guest has refused: ${complaint}` });
+    open(
+      <Dialog title="The password is set">
+        <p>
+          Log in as <code>{name}</code>.
+        </p>
+        <button onClick={close}>Close</button>
+      </Dialog>,
+    );
+  }
+  return (
+    <FormDialog title={`Set a password in ${vm.name}`} form={form} action="Set" send={send}>
+      <p>The guest agent sets it, in a Linux guest that has booted.</p>
+      <Field label="User" hint="If this is empty, the first user of the guest." {...form.field('user')} />
+      <Field label="Password" secret="new-password" {...form.field('password')} />
+    </FormDialog>
+  );
+}

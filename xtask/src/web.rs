@@ -1,0 +1,84 @@
+//! `web`: builds the web page into `web/dist`. That directory is committed, so that a server can be built without Node.js.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs;
+use std::path::Path;
+use std::process::{Command, ExitCode, Stdio};
+
+use anyhow::{Context, Result, ensure};
+
+use crate::checkout::{Checkout, Profile};
+use crate::setup::{self, Purpose};
+use crate::step;
+
+const SOURCES: [&str; 5] = ["page", "tests", "*.mjs", "tsconfig.json", "!page/gen"];
+
+pub fn run(checkout: &Checkout) -> Result<ExitCode> {
+    setup::ensure(checkout, Purpose::Web)?;
+    build(checkout, "--write", &checkout.root.join("web/dist"))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Fails unless the sources are formatted, their types are right, and `web/dist` was built from them.
+pub fn check(checkout: &Checkout) -> Result<()> {
+    let built = checkout.target.join("page");
+    build(checkout, "--check", &built)?;
+    let is_current = files_in(&built)? == files_in(&checkout.root.join("web/dist"))?;
+    ensure!(
+        is_current,
+        "web/dist is not what its sources give: run `cargo xtask web`"
+    );
+    Ok(())
+}
+
+/// Installs the packages of the page and its tests, unless they are there.
+pub fn install(checkout: &Checkout) -> Result<()> {
+    let (web, node) = (checkout.root.join("web"), setup::node(checkout)?);
+    let (lock, installed) = (web.join("package-lock.json"), web.join("node_modules/.installed"));
+    if fs::read(&installed).ok() != Some(fs::read(&lock)?) {
+        let mut npm = Command::new(node.program);
+        step::run(
+            "npm ci",
+            npm.current_dir(&web).arg(node.npm).args(["ci", "--loglevel=error"]),
+        )?;
+        fs::copy(lock, installed)?;
+    }
+    Ok(())
+}
+
+fn build(checkout: &Checkout, format: &str, into: &Path) -> Result<()> {
+    install(checkout)?;
+    let program = setup::node(checkout)?.program;
+    let node = |script: &str| {
+        let mut node = Command::new(&program);
+        node.current_dir(checkout.root.join("web")).arg(script);
+        node
+    };
+    // With the whole workspace, the dependencies are those that the tests need anyway.
+    let example = ["build", "--quiet", "--workspace", "--example", "descriptors"];
+    step::run("build the descriptors of the API", &mut checkout.cargo(&example))?;
+    let mut descriptors = Command::new(checkout.binary(Profile::Dev, "examples/descriptors"))
+        .stdout(Stdio::piped())
+        .spawn()?;
+    let printed = descriptors.stdout.take().context("the descriptors cannot be read")?;
+    let generated = step::run("generate the types of the page", node("generate.mjs").stdin(printed));
+    descriptors.wait()?;
+    generated?;
+    let what = format!("prettier {format} (repair with `cargo xtask web`)");
+    step::run(
+        &what,
+        node("node_modules/.bin/prettier")
+            .args([format, "--log-level=warn"])
+            .args(SOURCES),
+    )?;
+    step::run("check the types of the page", &mut node("node_modules/.bin/tsc"))?;
+    step::run("bundle the page", node("build.mjs").arg(into))
+}
+
+fn files_in(directory: &Path) -> Result<BTreeMap<OsString, Vec<u8>>> {
+    let files = fs::read_dir(directory)?.flatten();
+    files
+        .map(|file| Ok((file.file_name(), fs::read(file.path())?)))
+        .collect()
+}
