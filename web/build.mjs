@@ -20,7 +20,6 @@ const { metafile } = await build({
   logLevel: 'warning',
 });
 const [script, main] = Object.entries(metafile.outputs).find(([, output]) => output.entryPoint === 'page/main.tsx');
-const shared = main.imports.filter(({ kind }) => kind === 'import-statement');
 const icon = `data:image/svg+xml,${encodeURIComponent('<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 16 16"><circle cx="8" cy="8" r="5.5" fill="none" stroke="#6b4fd8" stroke-width="4"/></svg>')}`;
 writeFileSync(
   `${outdir}/index.html`,
@@ -31,7 +30,7 @@ writeFileSync(
 <title>PlasmaVMC</title>
 <link rel="icon" href="${icon}">
 <link rel="stylesheet" href="/${basename(main.cssBundle)}">
-${shared.map(({ path }) => `<link rel="modulepreload" href="/${basename(path)}">\n`).join('')}<script type="module" src="/${basename(script)}"></script>
+<script type="module" src="/${basename(script)}"></script>
 <body><noscript>This page needs JavaScript.</noscript>
 `,
 );

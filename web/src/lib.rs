@@ -2,25 +2,21 @@
 
 #![forbid(unsafe_code)]
 
-use std::borrow::Cow;
-
 /// Name, content, and the content compressed with gzip.
 const FILES: &[(&str, &[u8], &[u8])] = include!(concat!(env!("OUT_DIR"), "/files.rs"));
-/// In a debug build, this names a directory to serve instead: whoever edits the page need not build the server again.
-const DIRECTORY_ENV: &str = "PAGE_DIR";
 
 #[derive(Debug)]
 pub struct File {
-    pub content: Cow<'static, [u8]>,
-    pub is_gzip: bool,
+    pub plain: &'static [u8],
+    pub gzip: &'static [u8],
     pub media_type: &'static str,
     /// Its name has the hash of its content.
     pub is_immutable: bool,
 }
 
 /// The file at this path of a request.
-pub fn find(path: &str, takes_gzip: bool) -> Option<File> {
-    let name = match path.strip_prefix('/').filter(|name| !name.contains('/'))? {
+pub fn find(path: &str) -> Option<File> {
+    let name = match path.strip_prefix('/')? {
         "" => "index.html",
         name => name,
     };
@@ -31,16 +27,10 @@ pub fn find(path: &str, takes_gzip: bool) -> Option<File> {
         "css" => ("text/css", true),
         _ => return None,
     };
-    let (content, is_gzip) = match std::env::var(DIRECTORY_ENV).ok().filter(|_| cfg!(debug_assertions)) {
-        Some(directory) => (std::fs::read(format!("{directory}/{name}")).ok()?.into(), false),
-        None => {
-            let (_, plain, gzip) = FILES.iter().find(|(known, ..)| *known == name)?;
-            (Cow::Borrowed(if takes_gzip { *gzip } else { *plain }), takes_gzip)
-        }
-    };
+    let (_, plain, gzip) = FILES.iter().find(|(known, ..)| *known == name)?;
     Some(File {
-        content,
-        is_gzip,
+        plain,
+        gzip,
         media_type,
         is_immutable,
     })

@@ -1,7 +1,7 @@
 //! Tells people of problems. The leader does it, and stores what it has told, so that the next one does not repeat it.
 //! Without a quorum there is no leader: then every server says so by itself.
 //!
-//! A message is sent before it is stored. So it may arrive twice, but is never lost.
+//! A message is sent before it is stored. So it may arrive twice.
 
 pub mod send;
 
@@ -50,7 +50,7 @@ impl Alerter {
     /// Runs until it is dropped.
     pub async fn run(self) {
         let (began, mut leading) = (Instant::now(), Leading::default());
-        let (mut had_quorum, mut has_told) = (began, false);
+        let (mut had_quorum, mut told_cut_off) = (began, false);
         loop {
             sleep(LOOK_EVERY).await;
             if self.settings().is_none() {
@@ -62,8 +62,9 @@ impl Alerter {
                 had_quorum = Instant::now();
             }
             let Some(settings) = self.settings() else { continue };
-            if has_told != (had_quorum.elapsed() > NO_QUORUM_FOR) {
-                has_told ^= self.tell_of_quorum(&settings.value, has_told).await;
+            let is_cut_off = had_quorum.elapsed() > NO_QUORUM_FOR;
+            if is_cut_off != told_cut_off && self.tell_of_quorum(&settings.value, !is_cut_off).await {
+                told_cut_off = is_cut_off;
             }
             match has_quorum && *self.leadership.borrow() {
                 true => self.lead(&mut leading, &settings, began).await,

@@ -21,7 +21,8 @@ use tonic::Status;
 
 use super::status::status;
 use crate::api::show::Showing;
-use crate::api::{ApiError, Backend, Member, hosts, operations, telemetry, vms};
+use crate::api::vms::service::hide_user_data;
+use crate::api::{ApiError, Backend, Member, hosts, operations, telemetry};
 use crate::store::{Changes, Key};
 
 /// What changes with time alone is shown this late.
@@ -232,11 +233,8 @@ impl Client {
         let changed: Vec<Arc<api::Vm>> = now.vms.iter().filter(is_new).map(|(_, vm)| Arc::clone(vm)).collect();
         let (role, mut changed) = (self.role, changed.into_iter());
         let parts = std::iter::from_fn(move || {
-            let vms: Vec<api::Vm> = changed
-                .by_ref()
-                .take(MESSAGE_VMS)
-                .map(|vm| for_role(&vm, role))
-                .collect();
+            let mut vms: Vec<api::Vm> = changed.by_ref().take(MESSAGE_VMS).map(Arc::unwrap_or_clone).collect();
+            vms.iter_mut().for_each(|vm| hide_user_data(role, vm));
             (!vms.is_empty()).then(|| Overview {
                 vms,
                 ..Default::default()
@@ -244,14 +242,6 @@ impl Client {
         });
         Some(parts.chain(std::iter::once_with(move || rest(&sent, &now))))
     }
-}
-
-fn for_role(vm: &api::Vm, role: Role) -> api::Vm {
-    let mut vm = vm.clone();
-    if let Some(spec) = &mut vm.spec {
-        vms::service::hide_from(role, spec);
-    }
-    vm
 }
 
 /// All that differs, except for the VMs that exist.

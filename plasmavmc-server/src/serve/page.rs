@@ -24,7 +24,7 @@ pub async fn serve(State(membership): State<MembershipWatch>, request: Request, 
     let takes_gzip = accepted.is_some_and(|accepted| accepted.to_str().is_ok_and(|text| text.contains("gzip")));
     let is_read = [Method::GET, Method::HEAD].contains(request.method());
     let path = request.uri().path();
-    let Some(file) = is_read.then(|| plasmavmc_web::find(path, takes_gzip)).flatten() else {
+    let Some(file) = is_read.then(|| plasmavmc_web::find(path)).flatten() else {
         // A page of an earlier version may ask for its files.
         let is_file = is_read && path != "/metrics" && path.rfind('/') == Some(0);
         return match is_file {
@@ -64,8 +64,8 @@ pub async fn serve(State(membership): State<MembershipWatch>, request: Request, 
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "no-referrer"),
     ];
-    let mut response = (headers, Body::from(file.content)).into_response();
-    if file.is_gzip {
+    let mut response = (headers, Body::from(if takes_gzip { file.gzip } else { file.plain })).into_response();
+    if takes_gzip {
         response
             .headers_mut()
             .insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));

@@ -40,7 +40,7 @@ macro_rules! order {
     };
 }
 
-fn hide_user_data(role: Role, vm: &mut Vm) {
+pub fn hide_user_data(role: Role, vm: &mut Vm) {
     if let Some(spec) = &mut vm.spec {
         hide_from(role, spec);
     }
