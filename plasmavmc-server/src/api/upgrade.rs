@@ -66,6 +66,8 @@ impl Api {
         F: Future<Output = Result<Response<HostPackage>, Status>>,
     {
         let place = self.place()?;
+        // The upgrade restarts this server too, and for a moment after that its cache is empty.
+        place.backend.catch_up().await?;
         let (host, address) = place.backend.cache.read(|view| {
             let id = find_host(view, host)?;
             let found = peers::members(view).find(|(member, ..)| *member == id);
