@@ -42,7 +42,8 @@ const PROGRAMS: &[Program] = &[
 ];
 
 pub fn ensure() -> Result<()> {
-    let Err(plain) = debian::ensure(PROGRAMS) else {
+    // To install one package, apt may remove the other one, which the second call then installs again.
+    let Err(plain) = debian::ensure(PROGRAMS).and_then(|()| debian::ensure(PROGRAMS)) else {
         return Ok(());
     };
     let Some((administrator, version)) = Administrator::find().zip(common_version()) else {
