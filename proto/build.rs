@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use prost::Message;
 use prost_build::{Config, Service, ServiceGenerator};
 
-const FILES: [&str; 16] = [
+const FILES: [&str; 17] = [
     "plasmavmc/spec.proto",
     "plasmavmc/vm.proto",
     "plasmavmc/operation.proto",
@@ -18,6 +18,7 @@ const FILES: [&str; 16] = [
     "plasmavmc/event.proto",
     "plasmavmc/user.proto",
     "plasmavmc/alert.proto",
+    "plasmavmc/backup.proto",
     "plasmavmc/guest.proto",
     "plasmavmc/upgrade.proto",
     "plasmavmc/node.proto",

@@ -15,6 +15,7 @@
 mod alert;
 mod app;
 mod args;
+mod backup;
 mod bundle;
 mod client;
 mod cluster;
@@ -32,6 +33,7 @@ mod guest;
 mod home;
 mod host;
 mod image;
+mod import;
 mod kv;
 mod login;
 mod logins;

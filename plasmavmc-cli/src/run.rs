@@ -15,7 +15,14 @@ use crate::{
 };
 
 /// Commands of the server's own program, which people also look for here.
-const OF_SERVER: [&str; 5] = ["recover", "end-vms", "take-over", "setup-bridge", "remove-bridge"];
+const OF_SERVER: [&str; 6] = [
+    "expire-backups",
+    "recover",
+    "end-vms",
+    "take-over",
+    "setup-bridge",
+    "remove-bridge",
+];
 
 /// Runs one command line.
 pub async fn run(line: impl IntoIterator<Item = OsString>) -> Exit {
@@ -79,6 +86,8 @@ async fn carry_out(cli: Cli, screen: Screen) -> Result<(), Failure> {
         Command::Host(command) => host::run(&context, command).await,
         Command::Image(command) => image::run(&context, command).await,
         Command::Volume(command) => volume::run(&context, command).await,
+        Command::Backup(command) => crate::backup::run(&context, command).await,
+        Command::Import(command) => crate::import::run(&context, command).await,
         Command::Pool(command) => host::run_pools(&context, command).await,
         Command::Network(command) => network::run(&context, command).await,
         Command::Cluster(command) => cluster::run(&context, command).await,

@@ -65,6 +65,9 @@ pub fn problems(
             }
         }
     }
+    for (subject, text) in crate::backups::problems(view) {
+        add(subject, LONG_MS, text);
+    }
     for id in view.vms.keys() {
         let Some((kind, after_ms, what)) = of_vm(view, heard, *id) else {
             continue;

@@ -81,6 +81,9 @@ pub fn of(view: &ClusterView, changed: Changed<'_>) -> Option<Event> {
         | Changed::Token(..)
         | Changed::Login(..)
         | Changed::Alerts(..)
+        | Changed::Points(..)
+        | Changed::BackupTarget(..)
+        | Changed::BackupPlan(..)
         | Changed::User(..) => None,
     }
 }
@@ -263,6 +266,9 @@ fn of_job(id: OperationId, before: Option<&Job>, after: &Job) -> Option<Event> {
     };
     let mut event = Event::new(kind, text).at(after.host);
     event.operation = Some(id);
+    if let plasmavmc_types::Task::Disks { vm, .. } = &after.task {
+        event.vm = Some(*vm);
+    }
     Some(event)
 }
 

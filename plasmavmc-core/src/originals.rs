@@ -1,13 +1,13 @@
 //! Disks of VMs that images are made from.
 //!
 //! A disk is read only while its VM is off. The job that reads it is written only if the VM's record has not changed
-//! since [`original`] looked at it, and a start that comes later waits for the end of this job ([`job_of`]).
+//! since [`original`] looked at it, and a start that comes later waits for the end of this job (`points::image_job_of`).
 //!
 //! Must never: let a guest write to a disk while it is read.
 
 use std::collections::BTreeSet;
 
-use plasmavmc_types::{Disk, HostId, Job, PoolName, Task, UserName, VmId, VmSpec, Volume};
+use plasmavmc_types::{Disk, HostId, PoolName, UserName, VmId, VmSpec, Volume};
 
 use crate::code::Code;
 use crate::lifecycle::{Rejection, refusal, refuse_deleted};
@@ -45,6 +45,9 @@ pub fn original(view: &ClusterView, vm: VmId, wanted: &str) -> Result<Original, 
         let message =
             format!("VM {name} is not off, and only then its disks can be copied: 'plasmavmc vm stop {name}'");
         return refuse("VM_RUNNING", message);
+    }
+    if let Some(why) = crate::points::holds_back(view, vm) {
+        return refuse("DISKS_BUSY", format!("VM {name} is busy: {why}"));
     }
     let own = spec.disks.iter().filter_map(|disk| Some((disk, disk.own_volume()?)));
     let own: Vec<(&Disk, Volume)> = own.collect();
@@ -85,15 +88,9 @@ pub fn original(view: &ClusterView, vm: VmId, wanted: &str) -> Result<Original, 
     })
 }
 
-/// The job that reads a disk of this VM now.
-pub fn job_of(view: &ClusterView, vm: VmId) -> Option<&Job> {
-    let mut open = view.jobs.values().map(|job| &job.value).filter(|job| !job.is_ended());
-    open.find(|job| matches!(&job.task, Task::CreateImage { vm: read, .. } if *read == vm))
-}
-
 #[cfg(test)]
 mod tests {
-    use plasmavmc_types::{DiskLocation, ImageName, ObservedState, OperationState, PoolName, ShortName};
+    use plasmavmc_types::{DiskLocation, ImageName, ObservedState, OperationState, PoolName, ShortName, Task};
 
     use super::*;
     use crate::samples::{Cluster, host_id, vm_id};
@@ -159,7 +156,8 @@ mod tests {
                 };
             })
         };
-        let waits = |cluster: &Cluster| [1, 2].map(|vm| job_of(&cluster.view, vm_id(vm)).is_some());
+        let waits =
+            |cluster: &Cluster| [1, 2].map(|vm| crate::points::image_job_of(&cluster.view, vm_id(vm)).is_some());
         assert_eq!(waits(&reading(OperationState::Running)), [true, false]);
         assert_eq!(waits(&reading(OperationState::Done)), [false, false]);
         assert_eq!(waits(&stopped().with_vm(2).with_job(1, 2, |_| ())), [false, false]);

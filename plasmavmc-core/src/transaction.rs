@@ -123,6 +123,10 @@ impl Transaction {
             Some(copies) => self.expect(Key::Copies(id), copies.revision).delete(Key::Copies(id)),
             None => self,
         };
+        let write = match &vm.points {
+            Some(points) => write.expect(Key::Points(id), points.revision).delete(Key::Points(id)),
+            None => write,
+        };
         write
             .expect_seen(Key::VmRecord(id), vm.record.as_ref())
             .expect_seen(Key::Placement(id), vm.placement.as_ref())

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 
 use plasmavmc_types::{
-    BridgeName, CardName, Copies, Decision, Departure, Environment, Heartbeat, HostFacts, HostId, HostName, HostRecord,
-    Image, ImageDigest, ImageName, Job, Migration, Network, NetworkAddress, NetworkKind, NicNetwork, ObservedState,
-    Operation, OperationId, Placement, PoolStamps, RequestId, Session, ShortName, Timings, TokenId, UserName, VmId,
-    VmName, VmNumber, VmRecord, VmRef, VmStatus,
+    BackupPlan, BackupTarget, BridgeName, CardName, Copies, Decision, Departure, Environment, Heartbeat, HostFacts,
+    HostId, HostName, HostRecord, Image, ImageDigest, ImageName, Job, Migration, Network, NetworkAddress, NetworkKind,
+    NicNetwork, ObservedState, Operation, OperationId, Placement, PoolStamps, RequestId, RestorePoints, Session,
+    ShortName, Timings, TokenId, UserName, VmId, VmName, VmNumber, VmRecord, VmRef, VmStatus,
 };
 
 use crate::audit::AuditRecord;
@@ -46,6 +46,7 @@ pub struct VmView {
     /// Only if the disks are replicated.
     pub copies: Option<Stored<Copies>>,
     pub migration: Option<Stored<Migration>>,
+    pub points: Option<Stored<RestorePoints>>,
 }
 
 impl VmView {
@@ -139,6 +140,8 @@ pub struct ClusterView {
     pub users: BTreeMap<UserName, Stored<User>>,
     pub logins: BTreeMap<TokenId, Stored<Login>>,
     pub alerts: BTreeMap<TheCluster, Stored<Alerts>>,
+    pub backup_targets: BTreeMap<ShortName, Stored<BackupTarget>>,
+    pub backup_plans: BTreeMap<ShortName, Stored<BackupPlan>>,
     /// Who did what, oldest first.
     pub audit: BTreeMap<DecisionId, Stored<AuditRecord>>,
     pub environments: BTreeMap<ShortName, Stored<Environment>>,

@@ -26,3 +26,5 @@ pub const MACHINE: &str = "machine.json";
 pub const FROZEN: &str = "frozen";
 /// Exists while the guest is paused because a replica joins or leaves.
 pub const HALTED: &str = "halted";
+/// Exists while the guest agent may have frozen the guest's file systems for us.
+pub const QUIESCED: &str = "quiesced";

@@ -1,4 +1,5 @@
 //! Gets images from outside into a pool of this host, and keeps replicas of disks for VMs of other hosts ([`replica`]).
+//! Reads and writes the content of disks for backups ([`content`]).
 //!
 //! ```text
 //!   catalogue: name --> address --fetch--> file with the published checksum --import--> POOL/image-DIGEST
@@ -12,6 +13,8 @@
 
 pub mod catalogue;
 mod confined;
+pub mod content;
 pub mod fetch;
 pub mod import;
+mod nbd;
 pub mod replica;

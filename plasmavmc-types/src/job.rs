@@ -9,7 +9,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Epoch, HostId, ImageName, OperationId, OperationState, PoolName, ShortName, VmId};
+use crate::{Epoch, HostId, ImageName, OperationId, OperationState, PoolName, ShortName, VmId, VmName};
 
 /// What is to be done.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,7 +32,90 @@ pub enum Task {
         vm: VmId,
     },
     /// Changes the cluster until it has what an environment declares.
-    ApplyEnvironment { environment: ShortName },
+    ApplyEnvironment {
+        environment: ShortName,
+    },
+    /// Saves the disks of a VM, or brings them back. The VM may not exist yet.
+    Disks {
+        vm: VmId,
+        name: VmName,
+        work: DiskWork,
+    },
+    Repository {
+        target: ShortName,
+        work: RepositoryWork,
+    },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DiskWork {
+    Snapshot {
+        snapshot: ShortName,
+        description: String,
+    },
+    Revert {
+        snapshot: ShortName,
+    },
+    Backup {
+        target: ShortName,
+        /// The plan whose retention applies to it.
+        plan: Option<ShortName>,
+    },
+    /// Replaces the disks of the VM.
+    Restore {
+        target: ShortName,
+        backup: String,
+    },
+    /// Creates the VM.
+    Recreate {
+        target: ShortName,
+        backup: String,
+        start: bool,
+    },
+    /// Boots the last backup in a VM of its own.
+    Test {
+        target: ShortName,
+    },
+    /// A client reads the disks.
+    Export,
+    /// A client sends the disks of a new VM.
+    Import,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RepositoryWork {
+    /// Frees the space that no backup uses any more.
+    Prune,
+    Check {
+        reads_data: bool,
+    },
+}
+
+impl DiskWork {
+    const fn word(&self) -> &'static str {
+        match self {
+            Self::Snapshot { .. } => "snapshot",
+            Self::Revert { .. } => "revert",
+            Self::Backup { .. } => "backup",
+            Self::Restore { .. } | Self::Recreate { .. } => "restore",
+            Self::Test { .. } => "backup-test",
+            Self::Export => "export",
+            Self::Import => "import",
+        }
+    }
+
+    /// The target that it writes to or reads from.
+    pub const fn target(&self) -> Option<&ShortName> {
+        match self {
+            Self::Backup { target, .. }
+            | Self::Restore { target, .. }
+            | Self::Recreate { target, .. }
+            | Self::Test { target } => Some(target),
+            Self::Snapshot { .. } | Self::Revert { .. } | Self::Export | Self::Import => None,
+        }
+    }
 }
 
 impl Task {
@@ -42,6 +125,12 @@ impl Task {
             Self::PullImage { .. } => "pull",
             Self::CreateImage { .. } => "create",
             Self::ApplyEnvironment { .. } => "apply",
+            Self::Disks { work, .. } => work.word(),
+            Self::Repository {
+                work: RepositoryWork::Prune,
+                ..
+            } => "prune",
+            Self::Repository { .. } => "check",
         }
     }
 
@@ -49,7 +138,7 @@ impl Task {
     pub const fn image(&self) -> Option<&ImageName> {
         match self {
             Self::PullImage { image, .. } | Self::CreateImage { image, .. } => Some(image),
-            Self::ApplyEnvironment { .. } => None,
+            Self::ApplyEnvironment { .. } | Self::Disks { .. } | Self::Repository { .. } => None,
         }
     }
 
@@ -58,6 +147,8 @@ impl Task {
         match self {
             Self::PullImage { image, .. } | Self::CreateImage { image, .. } => format!("image {image}"),
             Self::ApplyEnvironment { environment } => format!("environment {environment}"),
+            Self::Disks { name, .. } => format!("VM {name}"),
+            Self::Repository { target, .. } => format!("backup target {target}"),
         }
     }
 }

@@ -9,6 +9,7 @@
 #![forbid(unsafe_code)]
 
 mod address;
+mod backup;
 mod copies;
 mod environment;
 mod guest;
@@ -21,6 +22,7 @@ mod migration;
 mod name;
 mod network;
 mod operation;
+mod points;
 mod reference;
 mod role;
 mod spec;
@@ -32,6 +34,7 @@ mod vlan;
 mod vm;
 
 pub use address::Address;
+pub use backup::{BackupPlan, BackupTarget, Keep, Repository};
 pub use copies::{Copies, CopiesMove, Copy, CopyState, PoolStamps};
 pub use environment::{DoneScript, Environment, EnvironmentObject};
 pub use guest::GuestFacts;
@@ -45,11 +48,12 @@ pub use ids::{
 };
 pub use image::{Image, ImageDigest, ImageName};
 pub use invalid::{Checks, Invalid, Problem};
-pub use job::{Job, Progress, Task};
+pub use job::{DiskWork, Job, Progress, RepositoryWork, Task};
 pub use migration::{Migration, MigrationSide, Receiver};
 pub use name::{HostName, LabelKey, LabelValue, PoolName, RequestId, ShortName, TokenId, UserName, VmName};
 pub use network::{Lan, Network, NetworkAddress, NetworkKind, Private, is_made_by_people};
 pub use operation::{Decision, Operation, OperationError, OperationKind, OperationState, OperationStep};
+pub use points::{BackupFailure, BackupState, BootedBackup, Consistency, LastBackup, RestorePoints, Snapshot};
 pub use reference::VmRef;
 pub use role::Role;
 pub use spec::{

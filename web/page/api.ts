@@ -4,6 +4,7 @@ import { Code, ConnectError, createClient, type Interceptor } from '@connectrpc/
 import { createGrpcWebTransport } from '@connectrpc/connect-web';
 import { signal } from '@preact/signals';
 import { AlertService } from './gen/alert_pb';
+import { BackupService, SnapshotService } from './gen/backup_pb';
 import { ClusterService } from './gen/cluster_pb';
 import { EventService } from './gen/event_pb';
 import { GuestService } from './gen/guest_pb';
@@ -43,6 +44,7 @@ const transport = createGrpcWebTransport({ baseUrl: '/', interceptors: [asUser] 
 
 export const api = {
   alerts: createClient(AlertService, transport),
+  backups: createClient(BackupService, transport),
   cluster: createClient(ClusterService, transport),
   events: createClient(EventService, transport),
   guests: createClient(GuestService, transport),
@@ -50,6 +52,7 @@ export const api = {
   images: createClient(ImageService, transport),
   networks: createClient(NetworkService, transport),
   operations: createClient(OperationService, transport),
+  snapshots: createClient(SnapshotService, transport),
   users: createClient(UserService, transport),
   vms: createClient(VmService, transport),
 };

@@ -39,8 +39,14 @@ export const isLoaded = signal(false);
 /** Why the stream has ended; empty while it runs. */
 export const lost = signal('');
 export const isVisible = signal(!document.hidden);
+/** When the last message came. Ages that are computed from it stay current. */
+export const now = signal(Date.now());
 
 export const isUnderWay = ({ state }: Operation) => state <= Operation_State.RUNNING;
+
+/** The id of a VM's newest operation of these kinds that has ended. When it changes, a view loads its data again. */
+export const lastEnded = (vmId: string, ...kinds: string[]) =>
+  operations.value.find((it) => it.vmId === vmId && kinds.includes(it.kind) && !isUnderWay(it))?.id;
 
 const names = new Intl.Collator('en', { numeric: true });
 
@@ -82,6 +88,7 @@ function learn(message: Overview, stale: Set<string>) {
     row.memory.value = usage ? `${usage.diskPermille ? '' : '≤ '}${percent(usage.memoryPermille)}` : '';
   }
   isLoaded.value ||= message.isCurrent;
+  now.value = Date.now();
   lost.value = '';
 }
 

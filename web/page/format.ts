@@ -35,6 +35,13 @@ export function time(atMs: number | bigint): string {
 
 export const count = (amount: number, what: string) => `${amount} ${what}${amount === 1 ? '' : 's'}`;
 
+/** Such as `12 minutes`. */
+export function age(nowMs: number, atMs: bigint): string {
+  const minutes = Math.max(1, Math.ceil((nowMs - Number(atMs)) / 60_000));
+  if (minutes < 120) return count(minutes, 'minute');
+  return minutes < 48 * 60 ? count(Math.floor(minutes / 60), 'hour') : count(Math.floor(minutes / 1440), 'day');
+}
+
 /** `a, b, c and 4 more`. */
 export function some(names: string[]): string {
   const named = names.length > 4 ? [...names.slice(0, 3), `${names.length - 3} more`] : names;
@@ -69,6 +76,12 @@ export function hostState({ state, mode }: Host): [word: string, tone: Tone] {
     return state === Host_State.ALIVE ? ['shutting down', 'busy'] : ['switched off', 'off'];
   if (state !== Host_State.ALIVE) return [state === Host_State.FENCED ? 'down' : 'silent', 'bad'];
   return mode === Host_Mode.DRAINING ? ['draining', 'warn'] : ['alive', 'good'];
+}
+
+/** The state of the file systems in a snapshot or a backup. */
+export function consistency({ consistency }: { consistency: string }): [word: string, tone: Tone] {
+  if (consistency === 'crash') return ['not frozen', 'warn'];
+  return [consistency === 'off' ? 'VM was off' : consistency, 'good'];
 }
 
 export function addresses(vm: Vm): string[] {

@@ -283,6 +283,46 @@ step('images and networks are added and deleted', async () => {
   await page.presses('Cancel');
 });
 
+step('a snapshot is taken, reverted to and deleted, and a backup is made', async () => {
+  // Its disk is created at the first start. After that it stays off, so that no guest has to boot.
+  await cli('vm create files --vcpus 1 --memory 128M --disk pool=default,size=16M,format=qcow2 --copies 1', {
+    more: lab.micro,
+  });
+  await cli('vm stop files --force');
+  await page.follows('Overview');
+  await page.sees('Backups: none.');
+  await page.follows('files');
+  await page.follows('Snapshots');
+  for (const name of ['one', 'two']) {
+    await page.presses('Take a snapshot…');
+    await page.fills({ Name: name, Description: 'before the upgrade' });
+    await page.presses('Take');
+    await page.row(name).getByText('before the upgrade').waitFor();
+    await page.locator('dialog, .activity').first().waitFor({ state: 'detached' });
+  }
+  await audit(page);
+  await page.presses('Revert to one');
+  await page.sees('and so are all later snapshots: two.');
+  await page.presses('Revert');
+  await page.row('two').waitFor({ state: 'detached' });
+  await page.locator('dialog, .activity').first().waitFor({ state: 'detached' });
+  await page.presses('Delete one');
+  await page.presses('Delete');
+  await page.sees('It has no snapshot.');
+
+  await page.follows('Backups');
+  await page.sees('plasmavmc backup target add');
+  await cli(`backup target add nas ${lab.directory}/nas`);
+  await page.presses('Back up now');
+  await page.row('by hand').getByText('VM was off').waitFor();
+  await audit(page);
+  await page.follows('Overview');
+  await page.sees(/Backups: 1 of 3 VMs with disks, at most .* old; none is known to boot/);
+  await page.sees('plasmavmc backup target confirm nas');
+  await cli('vm delete files --yes');
+  await cli('backup target remove nas --yes');
+});
+
 step('a viewer only looks, and a limited user sees only its own VMs', async () => {
   await page.follows('Users');
   await page.presses('New user');

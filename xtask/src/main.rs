@@ -90,14 +90,14 @@ enum Command {
     Tidy,
     /// Compare with a peer on this machine; the last line is one JSON object
     #[command(
-        after_help = "Kinds: kv, vm, cluster, failover, move, disk, image, guest, apply, page\n\n\
+        after_help = "Kinds: kv, vm, cluster, failover, move, disk, backup, image, guest, apply, page\n\n\
                             `cargo xtask bench kv --help` lists the options of a kind."
     )]
     Bench(Forwarded),
     /// Break things on purpose and check that nothing was lost; the last line is one JSON object
     #[command(
         after_help = "Kinds: kv, corrupt, follower, adopt, channel, api, failpoints, comeback, ha, crowd, life, debian, \
-                             patch, tls, apply, examples, disks, migrate, drain\n\n\
+                             patch, tls, apply, examples, disks, layers, migrate, drain\n\n\
                             `cargo xtask torture kv --help` lists the options of a kind."
     )]
     Torture(Forwarded),

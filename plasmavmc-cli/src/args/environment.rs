@@ -48,6 +48,9 @@ pub struct ApplyArgs {
     /// Restart VMs with changes that take effect at the next start, one after the other
     #[arg(long)]
     pub restart: bool,
+    /// Take a snapshot first of each VM with disks that changes, or that a script runs in
+    #[arg(long)]
+    pub snapshot: bool,
     /// Pull the plug of VMs that have to stop, and that cannot be asked or do not power off
     #[arg(long)]
     pub force: bool,

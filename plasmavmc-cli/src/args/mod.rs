@@ -5,6 +5,7 @@
 
 mod alert;
 mod app;
+mod backup;
 mod cluster;
 mod convert;
 mod environment;
@@ -27,6 +28,10 @@ use crate::parse::parse_duration;
 
 pub use alert::AlertCommand;
 pub use app::{AppArgs, AppCommand};
+pub use backup::{
+    AccessArgs, BackupCommand, ImportCommand, PlanArgs, PlanCommand, ProxmoxArgs, RestoreArgs, SnapshotCommand,
+    TargetCommand,
+};
 pub use cluster::{
     ClusterCommand, HostCommand, LeavingVms, NetworkCommand, PoolCommand, RemoveArgs, SshKeysArgs, TimingsArgs,
     TokenArgs, UpgradeArgs,
@@ -156,6 +161,12 @@ pub enum Command {
     /// The disks of VMs, as files in the pools
     #[command(subcommand, after_help = "Example:\n  plasmavmc volume list")]
     Volume(VolumeCommand),
+    /// Backups of VMs and of the cluster
+    #[command(subcommand, after_help = "Example:\n  plasmavmc backup status")]
+    Backup(BackupCommand),
+    /// Move VMs here from other systems
+    #[command(subcommand, after_help = "Example:\n  plasmavmc import proxmox root@pve1 100")]
+    Import(ImportCommand),
     /// Directories for disks on the hosts
     #[command(subcommand, after_help = "Example:\n  plasmavmc pool list")]
     Pool(PoolCommand),

@@ -18,6 +18,9 @@ pub struct PatchArgs {
     /// How many VMs at once; one that depends on others still waits for them
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=32))]
     pub parallel: u8,
+    /// Take a snapshot of each VM first
+    #[arg(long)]
+    pub snapshot: bool,
     /// When to reboot the guests
     #[arg(long, value_enum, value_name = "WHEN", default_value = "if-needed")]
     pub reboot: RebootWhen,

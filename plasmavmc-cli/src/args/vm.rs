@@ -110,6 +110,18 @@ pub enum VmCommand {
     /// Show the screen of a VM in a VNC program on this machine, until Ctrl-C
     #[command(after_help = "Examples:\n  plasmavmc vm screen web\n  plasmavmc vm screen web --port 5901")]
     Screen(ScreenArgs),
+    /// Earlier states of the disks of a VM, to go back to
+    #[command(subcommand, after_help = "Example:\n  plasmavmc vm snapshot create web")]
+    Snapshot(super::SnapshotCommand),
+    /// Write the disks of a VM into a directory, with what Proxmox and libvirt need to run it. The VM may run
+    #[command(after_help = "Example:\n  plasmavmc vm export web ./web")]
+    Export {
+        /// By id, vmid or name
+        #[arg(value_parser = parse_vm)]
+        vm: String,
+        /// A directory that does not exist yet
+        directory: std::path::PathBuf,
+    },
     /// Show why a VM is in its state, and where it could run
     #[command(after_help = "Example:\n  plasmavmc vm explain web")]
     Explain(ExplainArgs),

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use plasmavmc_proto::api::alert_service_client::AlertServiceClient;
+use plasmavmc_proto::api::backup_service_client::BackupServiceClient;
 use plasmavmc_proto::api::cluster_service_client::ClusterServiceClient;
 use plasmavmc_proto::api::environment_service_client::EnvironmentServiceClient;
 use plasmavmc_proto::api::event_service_client::EventServiceClient;
@@ -11,6 +12,8 @@ use plasmavmc_proto::api::host_service_client::HostServiceClient;
 use plasmavmc_proto::api::image_service_client::ImageServiceClient;
 use plasmavmc_proto::api::network_service_client::NetworkServiceClient;
 use plasmavmc_proto::api::operation_service_client::OperationServiceClient;
+use plasmavmc_proto::api::snapshot_service_client::SnapshotServiceClient;
+use plasmavmc_proto::api::transfer_service_client::TransferServiceClient;
 use plasmavmc_proto::api::upgrade_service_client::UpgradeServiceClient;
 use plasmavmc_proto::api::user_service_client::UserServiceClient;
 use plasmavmc_proto::api::vm_service_client::VmServiceClient;
@@ -27,6 +30,14 @@ use plasmavmc_proto::api::{
     RemoveHostRequest, ResetVmRequest, RestartVmRequest, ResumeVmRequest, SetTimingsRequest, SetTimingsResponse,
     StartVmRequest, StopVmRequest, UpdateNetworkRequest, UpdateVmRequest, Vm, WatchEventsRequest, WatchVmsRequest,
     WatchVmsResponse,
+};
+use plasmavmc_proto::api::{
+    AddBackupTargetRequest, AddBackupTargetResponse, BackupPlan, BackupSettings, BackupTarget,
+    CheckBackupTargetRequest, ConfirmBackupKeyRequest, CreateBackupRequest, CreateSnapshotRequest,
+    DeleteBackupPlanRequest, DeleteBackupRequest, DeleteBackupResponse, DeleteSnapshotRequest, DeleteSnapshotResponse,
+    ExportVmRequest, ExportVmResponse, GetBackupSettingsRequest, ListBackupStatesRequest, ListBackupStatesResponse,
+    ListBackupsRequest, ListBackupsResponse, ListSnapshotsRequest, ListSnapshotsResponse, RemoveBackupTargetRequest,
+    RestoreBackupRequest, RestoreSettingsRequest, RestoreSettingsResponse, RevertSnapshotRequest, TestBackupRequest,
 };
 use plasmavmc_proto::api::{Alerts, GetAlertsRequest, SetAlertsRequest, TestAlertsRequest, TestAlertsResponse};
 use plasmavmc_proto::api::{
@@ -108,6 +119,24 @@ macro_rules! follows {
 }
 
 asks! {
+    CreateSnapshotRequest => Operation, SnapshotServiceClient::create_snapshot, request_id;
+    ListSnapshotsRequest => ListSnapshotsResponse, SnapshotServiceClient::list_snapshots;
+    RevertSnapshotRequest => Operation, SnapshotServiceClient::revert_snapshot, request_id;
+    DeleteSnapshotRequest => DeleteSnapshotResponse, SnapshotServiceClient::delete_snapshot;
+    AddBackupTargetRequest => AddBackupTargetResponse, BackupServiceClient::add_backup_target;
+    ConfirmBackupKeyRequest => BackupTarget, BackupServiceClient::confirm_backup_key;
+    RemoveBackupTargetRequest => BackupSettings, BackupServiceClient::remove_backup_target;
+    CheckBackupTargetRequest => Operation, BackupServiceClient::check_backup_target;
+    BackupPlan => BackupSettings, BackupServiceClient::set_backup_plan;
+    DeleteBackupPlanRequest => BackupSettings, BackupServiceClient::delete_backup_plan;
+    GetBackupSettingsRequest => BackupSettings, BackupServiceClient::get_backup_settings;
+    ListBackupStatesRequest => ListBackupStatesResponse, BackupServiceClient::list_backup_states;
+    CreateBackupRequest => Operation, BackupServiceClient::create_backup, request_id;
+    ListBackupsRequest => ListBackupsResponse, BackupServiceClient::list_backups;
+    DeleteBackupRequest => DeleteBackupResponse, BackupServiceClient::delete_backup;
+    TestBackupRequest => Operation, BackupServiceClient::test_backup, request_id;
+    RestoreBackupRequest => Operation, BackupServiceClient::restore_backup, request_id;
+    RestoreSettingsRequest => RestoreSettingsResponse, BackupServiceClient::restore_settings;
     CreateVmRequest => Vm, VmServiceClient::create_vm, request_id;
     CloneVmRequest => Vm, VmServiceClient::clone_vm, request_id;
     GetVmRequest => Vm, VmServiceClient::get_vm;
@@ -185,6 +214,7 @@ asks! {
 }
 
 follows! {
+    ExportVmRequest => ExportVmResponse, TransferServiceClient::export_vm;
     WatchVmsRequest => WatchVmsResponse, VmServiceClient::watch_vms;
     GetOperationRequest => Operation, OperationServiceClient::watch_operation;
     WatchEventsRequest => Event, EventServiceClient::watch_events;

@@ -8,6 +8,8 @@ mod json;
 mod names;
 mod proxmox;
 
+use plasmavmc_proto::api::CreateVmRequest;
+
 use crate::args::{ConvertArgs, DefinitionKind};
 use crate::failure::Failure;
 use crate::show::{self, Screen};
@@ -35,6 +37,31 @@ pub fn run(args: &ConvertArgs, screen: Screen) -> Result<(), Failure> {
         screen.note(&note);
     }
     Ok(())
+}
+
+/// A VM of Proxmox whose disks are about to be copied.
+#[derive(Debug)]
+pub struct Moving {
+    pub vm: CreateVmRequest,
+    /// What is different here.
+    pub notes: Vec<String>,
+    /// The settings for devices that cannot come along.
+    pub devices: Vec<String>,
+    /// The volume of each disk, by its name.
+    pub volumes: Vec<(String, String)>,
+    /// The volume with its UEFI variables, if our firmware can use them.
+    pub uefi_vars: Option<String>,
+    pub uuid: String,
+    pub starts_at_boot: bool,
+}
+
+/// `text` is its configuration file.
+pub fn moving(id: u32, text: &str) -> Result<Moving, String> {
+    let told = |Problem { line, problem }| format!("line {line}: {problem}");
+    let mut environment = Environment::default();
+    proxmox::add(&mut environment, &format!("{id}.conf"), text).map_err(told)?;
+    let notes = environment.vms.iter().flat_map(|vm| vm.lost.clone()).collect();
+    proxmox::moving(crate::environment::only_vm(&environment.text())?, notes, text).map_err(told)
 }
 
 /// Adds the VMs of one file.

@@ -116,6 +116,11 @@ pub async fn apply_declared(
         }
         confirm("Make these changes?")?;
     }
+    if options.snapshot {
+        for vm in changed_vms(&plan) {
+            crate::vm::snapshot_before(context, vm, "apply").await?;
+        }
+    }
     let request = ApplyEnvironmentRequest {
         plan: Some(request),
         digest: plan.digest.clone(),
@@ -135,6 +140,41 @@ pub async fn apply_declared(
         Err(failure) if is_for_people => Err(failure),
         Err(failure) => screen.value(&applied, String::new).and(Err(failure)),
     }
+}
+
+/// The VMs that exist, and that a plan changes or runs scripts in.
+fn changed_vms(plan: &EnvironmentPlan) -> std::collections::BTreeSet<&str> {
+    use plasmavmc_proto::api::planned_change::Action;
+    let vms = |actions: [Action; 2]| {
+        let changes = plan
+            .changes
+            .iter()
+            .filter(|change| matches!(change.kind.as_str(), "vm" | "script"));
+        let changes = changes.filter(|change| actions.contains(&change.action()));
+        changes
+            .filter_map(|change| change.name.split('/').next())
+            .collect::<std::collections::BTreeSet<_>>()
+    };
+    &vms([Action::Update, Action::Run]) - &vms([Action::Create, Action::Rebuild])
+}
+
+/// The VM that a text declares.
+pub fn only_vm(text: &str) -> Result<plasmavmc_proto::api::CreateVmRequest, String> {
+    let documents = tree::parse(&"the converted VM".into(), text, &|_| {
+        Err("there are no files".to_owned())
+    });
+    let declared = documents.and_then(|documents| {
+        read::declared(files::Source {
+            documents,
+            mistakes: Vec::new(),
+            usual_name: Some("import".to_owned()),
+        })
+    });
+    let told = |mistakes: Vec<tree::Mistake>| mistakes.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
+    let first = declared.map_err(told)?.environment.vms.pop();
+    first
+        .and_then(|declared| declared.vm)
+        .ok_or_else(|| "it declares no VM".to_owned())
 }
 
 /// Names the VMs that have some of their changes only after their next start.

@@ -219,6 +219,7 @@ pub fn subject_of(operation: &Operation) -> &str {
     names
         .into_iter()
         .chain(operation.parameters.get("environment"))
+        .chain(operation.parameters.get("target"))
         .find(|name| !name.is_empty())
         .map_or("", String::as_str)
 }

@@ -87,7 +87,7 @@ async fn roll(context: &Context, args: &PatchArgs, placed: &[Placed], own: Optio
                 Some(own) if own == vm.id => RebootWhen::Never,
                 _ => args.reboot,
             };
-            let row = patch(context, vm, reboot).await;
+            let row = patch(context, vm, reboot, args.snapshot).await;
             if row.result == Outcome::Failed {
                 is_halted.set(true);
             }
@@ -99,7 +99,7 @@ async fn roll(context: &Context, args: &PatchArgs, placed: &[Placed], own: Optio
     rows
 }
 
-async fn patch(context: &Context, vm: &Vm, reboot: RebootWhen) -> Row {
+async fn patch(context: &Context, vm: &Vm, reboot: RebootWhen, with_snapshot: bool) -> Row {
     if let Some(why) = left_out(vm) {
         return Row::new(&vm.name, Outcome::LeftOut, why);
     }
@@ -110,6 +110,9 @@ async fn patch(context: &Context, vm: &Vm, reboot: RebootWhen) -> Row {
     };
     let work = async {
         let seen = guest.assess().await?;
+        if with_snapshot && seen.has_packages {
+            crate::vm::snapshot_before(context, &vm.name, "patch").await?;
+        }
         match seen.has_packages {
             true => guest.patch(&seen, reboot).await.map(Some),
             false => Ok(None),

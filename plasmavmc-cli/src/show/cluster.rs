@@ -45,6 +45,9 @@ pub fn status_text(status: &ClusterStatus, colours: bool) -> String {
     }
     timings_lines(&mut detail, status);
     protection_lines(&mut detail, status);
+    if let Some(backups) = status.backups.filter(|backups| backups.vms > 0) {
+        detail.line("backups", super::backup::coverage_text(backups, super::now_ms()));
+    }
     detail
         .line("answered by", &status.answered_by)
         .line("version", &status.version);

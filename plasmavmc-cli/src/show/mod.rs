@@ -4,6 +4,7 @@
 //! failures) goes to standard error.
 
 mod age;
+mod backup;
 mod cluster;
 mod detail;
 mod event;
@@ -28,6 +29,7 @@ use crate::failure::Failure;
 use crate::fields::{Described, Node, node_of};
 
 pub use age::{age, clock_time, milliseconds};
+pub use backup::{backups_table, plans_table, short_id, snapshots_table, states_table, targets_table};
 pub use cluster::{fates_table, members_table, status_text, timings_table};
 pub use event::event_line;
 pub use guest::{channel_text, health_text, info_text};

@@ -6,6 +6,7 @@ mod clone;
 mod confirm;
 mod console;
 mod create;
+mod export;
 mod exposed;
 mod file;
 mod guest;
@@ -17,6 +18,7 @@ mod power;
 mod proxy;
 mod screen;
 mod set;
+mod snapshot;
 mod ssh;
 mod watch;
 
@@ -31,6 +33,7 @@ pub use file::read as read_text;
 pub use guest::{choose_keys, comment_of, keys_of};
 pub use in_turn::chosen;
 pub use look::{all_vms, current};
+pub use snapshot::before as snapshot_before;
 pub use ssh::{quoted, quoted_if_needed};
 
 pub async fn run(context: &Context, command: VmCommand) -> Result<(), Failure> {
@@ -54,6 +57,8 @@ pub async fn run(context: &Context, command: VmCommand) -> Result<(), Failure> {
         VmCommand::Ssh(args) => ssh::run(context, args).await,
         VmCommand::Proxy(args) => proxy::run(context, args).await,
         VmCommand::Screen(args) => screen::run(context, args).await,
+        VmCommand::Snapshot(command) => snapshot::run(context, command).await,
+        VmCommand::Export { vm, directory } => export::run(context, &vm, &directory).await,
         VmCommand::Explain(args) => look::explain(context, args).await,
         VmCommand::Usage(args) => look::usage(context, args).await,
         VmCommand::Watch(args) => watch::run(context, args).await,

@@ -55,6 +55,22 @@ pub fn remove(known: &Known<'_>) -> Option<Transaction> {
     Some(write.delete(Key::Copies(known.vm)))
 }
 
+/// The owner is about to replace its files while the VM is off. All other copies leave the set, and are compared at the
+/// next start. `None`: the owner's copy is not in the set, or the end of its QEMU is not recorded yet.
+pub fn before_replacement(known: &Known<'_>, write: Transaction, now_ms: u64) -> Option<Transaction> {
+    let own = known.copy(known.owner()).filter(|copy| copy.state == CopyState::In);
+    own.filter(|_| !known.copies.value.live)?;
+    let mut next = known.next()?;
+    next.clean = false;
+    for (_, copy) in next.copies.iter_mut().filter(|(host, _)| **host != known.owner()) {
+        match copy.state {
+            CopyState::In => *copy = super::left(copy, true, now_ms),
+            _ => copy.full = true,
+        }
+    }
+    Some(known.commit_with(write, next))
+}
+
 /// Whether a VM is to have a record: for a replica, or because a migration copies its disks.
 pub fn is_wanted(vm: &VmView) -> bool {
     let is_replicated = vm.record.as_ref().is_some_and(|it| it.value.spec().is_replicated());

@@ -11,9 +11,9 @@ use std::mem;
 use std::num::NonZeroU16;
 
 use plasmavmc_types::{
-    Copies, Decision, Environment, Heartbeat, HostId, HostRecord, Image, ImageDigest, ImageName, Job, Migration,
-    Network, NetworkAddress, Operation, OperationId, Placement, PoolStamps, RequestId, Session, ShortName, TokenId,
-    UserName, VmId, VmName, VmNumber, VmRecord, VmStatus,
+    BackupPlan, BackupTarget, Copies, Decision, Environment, Heartbeat, HostId, HostRecord, Image, ImageDigest,
+    ImageName, Job, Migration, Network, NetworkAddress, Operation, OperationId, Placement, PoolStamps, RequestId,
+    RestorePoints, Session, ShortName, TokenId, UserName, VmId, VmName, VmNumber, VmRecord, VmStatus,
 };
 
 use crate::view::{ClusterView, Stored};
@@ -43,6 +43,8 @@ stored! {
     Copies(VmId) = Copies, "/vms/", "/copies", in vms.copies;
     /// The running VM is on its way to another host.
     Migration(VmId) = Migration, "/vms/", "/migration", in vms.migration;
+    /// The snapshots and the last backups of the VM.
+    Points(VmId) = RestorePoints, "/vms/", "/points", in vms.points;
     /// Shows whether a pool with copies was restored from a backup.
     PoolStamps(HostId) = PoolStamps, "/pool-stamps/", "", in pool_stamps;
     /// The VM that has this name.
@@ -73,6 +75,8 @@ stored! {
     /// The logins of browsers, and links that lead to one.
     Login(TokenId) = Login, "/logins/", "", in logins;
     Alerts(TheCluster) = Alerts, "/alerts/", "", in alerts;
+    BackupTarget(ShortName) = BackupTarget, "/backup-targets/", "", in backup_targets;
+    BackupPlan(ShortName) = BackupPlan, "/backup-plans/", "", in backup_plans;
 }
 
 impl Key {
@@ -93,6 +97,9 @@ impl Key {
             | Self::Token(_)
             | Self::User(_)
             | Self::Alerts(_)
+            | Self::Points(_)
+            | Self::BackupTarget(_)
+            | Self::BackupPlan(_)
             | Self::Environment(_) => true,
             Self::Session(_)
             | Self::Heartbeat(_)

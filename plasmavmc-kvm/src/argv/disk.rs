@@ -7,10 +7,10 @@
 use plasmavmc_types::{Cdrom, Disk, DiskAio, DiskBus, DiskCache, DiskDiscard, DiskFormat, DiskSerial, ShortName};
 use serde_json::{Value, json};
 
-use super::names::{backing_nodes, disk_device_id, disk_node, file_node, top_node};
+use super::names::{backing_nodes, disk_device_id, disk_node, file_node, layer_node, top_node};
 use super::option::{Object, path_text};
 use super::slots::Place;
-use super::{Medium, Placed};
+use super::{Layer, Medium, Placed};
 use crate::refused::{FormatName, Reason, Refused};
 
 /// The number of drives that one SATA controller supports.
@@ -139,10 +139,52 @@ pub(super) fn disk_nodes(disk: &Disk, field: &str, placed: &Placed) -> Result<Ve
     let field = format!("{field}.location");
     let access = Access::of(disk);
     let (path, medium) = placed.resolve(&field, &disk.location)?;
-    let file_name = file_node(&disk.name);
-    nodes.push(access.file_node(&file_name, path_text(&field, path)?, medium));
-    nodes.push(access.format_node(&disk_node(&disk.name), disk.format, &file_name, below.as_deref()));
+    let layers = placed.layers(&disk.location);
+    for (index, layer) in layers.iter().enumerate().rev() {
+        nodes.extend(nodes_of_layer(disk, layer, index > 0, below.as_deref())?);
+        below = Some(layer_node(&disk.name, layer.inode));
+    }
+    match below.as_deref().filter(|_| !layers.is_empty()) {
+        // It only passes requests on. So everything above keeps this one node, while layers come and go below it.
+        Some(newest) => nodes.push(access.format_node(&disk_node(&disk.name), DiskFormat::Raw, newest, None)),
+        None => {
+            let file_name = file_node(&disk.name);
+            nodes.push(access.file_node(&file_name, path_text(&field, path)?, medium));
+            nodes.push(access.format_node(&disk_node(&disk.name), disk.format, &file_name, below.as_deref()));
+        }
+    }
     Ok(nodes)
+}
+
+/// The file of a sealed layer is open for writing, too. Otherwise QEMU would open it again for a merge, by a name that
+/// may belong to another file by then.
+fn nodes_of_layer(disk: &Disk, layer: &Layer, is_sealed: bool, below: Option<&str>) -> Result<[Object; 2], Refused> {
+    let name = layer_node(&disk.name, layer.inode);
+    let (file, path) = (format!("{name}-file"), path_text("layer", &layer.path)?);
+    let format = Access {
+        read_only: is_sealed || disk.read_only,
+        ..Access::of(disk)
+    };
+    Ok([
+        Access::of(disk).file_node(&file, path, Medium::File),
+        format.format_node(&name, DiskFormat::Qcow2, &file, below),
+    ])
+}
+
+/// The nodes of a new layer, which gets its place on top of the others afterwards.
+pub(crate) fn layer_nodes(disk: &Disk, layer: &Layer) -> Result<[Value; 2], Refused> {
+    Ok(nodes_of_layer(disk, layer, false, None)?.map(Object::into_value))
+}
+
+/// The options for `blockdev-reopen` of a sealed layer that is about to take the data of another one. Without them,
+/// QEMU would fill all space that the guest has discarded with zeros.
+pub(crate) fn merged_into(disk: &Disk, layer: &Layer, below: Option<&str>) -> Result<Value, Refused> {
+    let [_, format] = nodes_of_layer(disk, layer, true, below)?;
+    let zeroes = match disk.discard {
+        DiskDiscard::Unmap => "unmap",
+        DiskDiscard::Ignore => "on",
+    };
+    Ok(format.with("detect-zeroes", zeroes).into_value())
 }
 
 /// The same, and the node above them if the disk can have replicas.

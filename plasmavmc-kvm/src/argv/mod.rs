@@ -35,10 +35,10 @@ use option::Arguments;
 
 pub use crate::accel::Accelerator;
 pub use board::{cpu_model, vm_id_of};
-pub(crate) use disk::top_options;
 pub use disk::{can_have_copies, drive_node};
+pub(crate) use disk::{layer_nodes, merged_into, top_options};
 pub use hotplug::{DiskPlug, NicPlug, disc_nodes, image_nodes, plug_disk, plug_nic, taps_of};
-pub(crate) use names::{digest, key};
+pub(crate) use names::{digest, key, layer_node, layer_prefix};
 pub use names::{disk_device_id, disk_node, disk_nodes_of, file_node, netdev_id, nic_device_id, top_node};
 pub use slots::{PciSlots, PluggedKind};
 
@@ -116,6 +116,16 @@ pub struct PlacedImage {
     pub location: DiskLocation,
     pub path: PathBuf,
     pub medium: Medium,
+    /// The files of a volume that can be sealed: first `path`, then its sealed layers, newest first. Empty for others.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub layers: Vec<Layer>,
+}
+
+/// One file of a volume. Its name changes when it is sealed or merged, so QEMU knows it by its inode.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Layer {
+    pub path: PathBuf,
+    pub inode: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -126,6 +136,22 @@ pub enum Medium {
 }
 
 impl Placed {
+    /// See [`PlacedImage::layers`].
+    pub fn layers(&self, location: &DiskLocation) -> &[Layer] {
+        let image = self.images.iter().find(|image| image.location == *location);
+        image.map(|image| image.layers.as_slice()).unwrap_or_default()
+    }
+
+    /// The same, with other files for one image: the first one, on the sealed layers that follow it.
+    #[must_use]
+    pub fn with_files(&self, location: &DiskLocation, path: &Path, layers: &[Layer]) -> Self {
+        let mut placed = self.clone();
+        for image in placed.images.iter_mut().filter(|image| image.location == *location) {
+            (image.path, image.layers) = (path.to_owned(), layers.to_vec());
+        }
+        placed
+    }
+
     /// The path of an image on this host, and whether it is a file or a block device.
     pub fn resolve<'a>(&'a self, field: &str, location: &'a DiskLocation) -> Result<(&'a Path, Medium), Refused> {
         if let Some(image) = self.images.iter().find(|image| image.location == *location) {

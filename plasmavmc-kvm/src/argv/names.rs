@@ -50,7 +50,17 @@ pub(super) fn backing_nodes(disk: &ShortName, layer: usize) -> (String, String) 
     )
 }
 
-/// All block nodes that a disk may have, each before those below it.
+/// What the names of all nodes begin with that belong to the layers of a disk.
+pub(crate) fn layer_prefix(disk: &ShortName) -> String {
+    format!("l{:08x}", digest(disk.as_str()) >> 32)
+}
+
+/// The format node of one layer of a disk. The name of its file node has `-file` at the end.
+pub(crate) fn layer_node(disk: &ShortName, inode: u64) -> String {
+    format!("{}-{inode:x}", layer_prefix(disk))
+}
+
+/// Apart from its layers, all block nodes that a disk may have, each before those below it.
 pub fn disk_nodes_of(disk: &Disk) -> Vec<String> {
     let mut nodes = vec![top_node(&disk.name), disk_node(&disk.name), file_node(&disk.name)];
     for layer in 1..=disk.backing.len() {

@@ -9,7 +9,7 @@ use super::replica::{ReplicaName, set_node};
 use crate::argv::{disk_node, top_node};
 
 #[derive(Debug, Default)]
-pub(super) struct Graph {
+pub(crate) struct Graph {
     /// Every node, with what it uses: the role, and the other node.
     nodes: BTreeMap<String, Vec<(String, String)>>,
 }
@@ -36,6 +36,18 @@ impl Graph {
 
     pub fn has(&self, node: &str) -> bool {
         self.nodes.contains_key(node)
+    }
+
+    /// The node that another one uses in this role.
+    pub fn child(&self, node: &str, role: &str) -> Option<&str> {
+        let found = self.nodes.get(node)?.iter().find(|(used_as, _)| used_as == role);
+        found.map(|(_, child)| child.as_str())
+    }
+
+    /// The nodes that nobody uses.
+    pub fn roots(&self) -> impl Iterator<Item = &String> {
+        let is_used = |node: &String| self.nodes.values().flatten().any(|(_, child)| child == node);
+        self.nodes.keys().filter(move |node| !is_used(node))
     }
 
     /// The members of the set of a disk, with their roles; nothing if it has no set.

@@ -50,7 +50,7 @@ impl ReplicaKey {
 }
 
 /// Replaces a file without following a link, which QEMU may have put there.
-pub(super) fn create(path: &Path) -> io::Result<File> {
+pub(crate) fn create(path: &Path) -> io::Result<File> {
     // If something stays, the next call fails.
     let _ = fs::remove_file(path);
     File::options().write(true).create_new(true).mode(0o600).open(path)

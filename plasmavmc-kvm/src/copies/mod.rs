@@ -22,8 +22,8 @@
 
 mod change;
 mod copy;
-mod graph;
-mod key;
+pub(crate) mod graph;
+pub(crate) mod key;
 mod replica;
 mod watch;
 

@@ -6,7 +6,8 @@ use plasmavmc_types::{Cdrom, Disk, DiskFormat, DiskLocation};
 
 use super::QemuImg;
 use super::header::{Qcow2Header, guess_format};
-use super::probe::{Look, Use, look};
+use super::layers;
+use super::probe::{Look, Use, look, within_deadline};
 use crate::argv::{Placed, PlacedImage};
 use crate::refused::{FormatName, Reason, Refused};
 
@@ -93,10 +94,23 @@ impl QemuImg {
         let refuse = |reason| Refused::new(layer.field.as_str(), reason);
         let (path, _) = placed.resolve(&layer.field, layer.location)?;
         let seen = look(path, layer.intended).await.map_err(refuse)?;
+        let mut files = Vec::new();
         match layer.format {
             DiskFormat::Raw => judge_raw(layer, path, &seen).map_err(refuse)?,
             DiskFormat::Qcow2 => {
-                judge_qcow2(layer, path, &seen, below.as_deref()).map_err(refuse)?;
+                let header = judge_qcow2(layer, path, &seen).map_err(refuse)?;
+                files = files_of(layer, path).await.map_err(refuse)?;
+                let mut lowest = (path, header.clone());
+                for sealed in files.iter().skip(1) {
+                    let intended = Use {
+                        writes: false,
+                        ..layer.intended
+                    };
+                    let seen = look(&sealed.path, intended).await.map_err(refuse)?;
+                    lowest = (&sealed.path, judge_qcow2(layer, &sealed.path, &seen).map_err(refuse)?);
+                }
+                check_backing(lowest.0, &lowest.1, below.as_deref()).map_err(refuse)?;
+                check_size(layer, path, header.size_bytes).map_err(refuse)?;
                 self.inspect(&layer.field, path, layer.format, seen.medium).await?;
             }
         }
@@ -104,8 +118,27 @@ impl QemuImg {
             location: layer.location.clone(),
             path: path.to_owned(),
             medium: seen.medium,
+            layers: files,
         })
     }
+}
+
+/// The files of a disk that can have sealed layers: a volume that the VM writes, or has written.
+async fn files_of(layer: &Layer<'_>, path: &Path) -> Result<Vec<crate::argv::Layer>, Reason> {
+    if layer.size_mb.is_none() || !matches!(layer.location, DiskLocation::Volume { .. }) {
+        return Ok(Vec::new());
+    }
+    let volume = path.to_owned();
+    let files = within_deadline(path, move || layers::read(&volume)).await?;
+    let files = files.map_err(|error| Reason::Corrupt {
+        path: path.to_owned(),
+        problem: format!("a layer cannot be read: {error}"),
+    })?;
+    Ok(if layer.intended.writes || files.len() > 1 {
+        files
+    } else {
+        Vec::new()
+    })
 }
 
 /// The field that the user has to change is not always the path.
@@ -133,7 +166,7 @@ fn judge_raw(layer: &Layer, path: &Path, seen: &Look) -> Result<(), Reason> {
     size
 }
 
-fn judge_qcow2(layer: &Layer, path: &Path, seen: &Look, below: Option<&Path>) -> Result<(), Reason> {
+fn judge_qcow2(layer: &Layer, path: &Path, seen: &Look) -> Result<Qcow2Header, Reason> {
     let path_buf = || path.to_owned();
     let header = match Qcow2Header::read(&seen.head) {
         None => return Err(wrong_format(layer, path, seen)),
@@ -160,6 +193,11 @@ fn judge_qcow2(layer: &Layer, path: &Path, seen: &Look, below: Option<&Path>) ->
     if header.has_external_data {
         return Err(Reason::ExternalData { path: path_buf() });
     }
+    Ok(header)
+}
+
+fn check_backing(path: &Path, header: &Qcow2Header, below: Option<&Path>) -> Result<(), Reason> {
+    let path_buf = || path.to_owned();
     match (&header.backing, below) {
         (None, None) => {}
         (None, Some(named)) => {
@@ -178,7 +216,7 @@ fn judge_qcow2(layer: &Layer, path: &Path, seen: &Look, below: Option<&Path>) ->
             });
         }
     }
-    check_size(layer, path, header.size_bytes)
+    Ok(())
 }
 
 /// The size of an image from another source need not be a multiple of 1 MiB.

@@ -1,11 +1,13 @@
 //! Everything that the guest of a disk sees, from all images that the disk is a clone of.
 
+use std::path::Path;
+
 use plasmavmc_types::Disk;
 use serde_json::Value;
 
 use super::make::size_of;
 use super::{QemuImg, node};
-use crate::argv::Placed;
+use crate::argv::{Medium, Placed};
 use crate::refused::Refused;
 
 /// A disk that `qemu-img` can read.
@@ -29,14 +31,29 @@ impl QemuImg {
             ..disk.clone()
         };
         let images = self.check_disk(field, &found, placed).await?;
-        let formats = disk.backing.iter().rev().map(|image| image.format).chain([disk.format]);
-        let mut described = Value::Null;
-        for (image, format) in images.iter().zip(formats) {
-            described = node(field, &image.path, format, image.medium, described)?;
-        }
-        Ok(Content {
-            node: format!("json:{described}"),
-            size_bytes,
-        })
+        let checked = Placed {
+            images,
+            ..Placed::default()
+        };
+        let node = described(field, disk, &checked)?;
+        Ok(Content { node, size_bytes })
     }
+
+    pub fn program(&self) -> &Path {
+        &self.program
+    }
+}
+
+/// Names all layers and images of a disk, with their formats, for `qemu-img`.
+pub fn described(field: &str, disk: &Disk, placed: &Placed) -> Result<String, Refused> {
+    let mut described = Value::Null;
+    for image in disk.backing.iter().rev() {
+        let (path, medium) = placed.resolve(field, &image.location)?;
+        described = node(field, path, image.format, medium, described)?;
+    }
+    for sealed in placed.layers(&disk.location).iter().skip(1).rev() {
+        described = node(field, &sealed.path, disk.format, Medium::File, described)?;
+    }
+    let (path, medium) = placed.resolve(field, &disk.location)?;
+    Ok(format!("json:{}", node(field, path, disk.format, medium, described)?))
 }

@@ -104,6 +104,13 @@ impl QemuImg {
             .await
     }
 
+    /// Creates an empty qcow2 image on a sealed layer in the same directory, which is not opened.
+    pub async fn create_overlay(&self, path: &Path, layer: &Path, size_bytes: u64) -> Result<(), ImageError> {
+        let below = layer.file_name().unwrap_or_default().to_string_lossy();
+        let arguments = ["-f", "qcow2", "-u", "-F", "qcow2", "-b", &below];
+        self.make("overlay", path, size_bytes.div_ceil(MIB), &arguments).await
+    }
+
     /// Enlarges an image that is not in use. An image in use has to be resized by its QEMU.
     pub async fn resize(
         &self,

@@ -10,6 +10,7 @@ mod check;
 mod content;
 mod firmware;
 pub mod header;
+pub mod layers;
 mod make;
 mod probe;
 
@@ -23,7 +24,7 @@ use crate::argv::Medium;
 use crate::program::{Limits, ProgramError, run};
 use crate::refused::{FormatName, Reason, Refused};
 
-pub use content::Content;
+pub use content::{Content, described};
 pub use firmware::{UefiVars, keep_uefi_vars};
 pub use make::{ImageError, protect};
 

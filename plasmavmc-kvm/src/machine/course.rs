@@ -74,7 +74,9 @@ pub(super) async fn carry_out(hands: Hands, work: Work, mut ledger: Ledger) -> O
                 record: Some(Box::new(ledger.record)),
             };
         }
-        Work::Freeze | Work::NoteFrozen | Work::NoteLease(_) | Work::Thaw | Work::Close => Ok(Done::default()),
+        Work::Freeze | Work::NoteFrozen | Work::NoteLease(_) | Work::Thaw | Work::Monitor | Work::Close => {
+            Ok(Done::default())
+        }
     };
     // Events may lag behind what the action has seen, and an old state would be taken for the outcome.
     let qemu = match &hands.qmp {
@@ -89,6 +91,16 @@ pub(super) async fn carry_out(hands: Hands, work: Work, mut ledger: Ledger) -> O
 }
 
 async fn change_devices(hands: &Hands, ledger: &mut Ledger, plug: Plug) -> Result<(), MachineError> {
+    // Whoever merges layers sees this action, and gives way.
+    let changing = tokio::time::timeout(patience::DISK_COMMAND, hands.channels.changing.lock()).await;
+    let _changing = changing.map_err(|_| MachineError::NotNow {
+        action: Action::Devices,
+        reason: super::NotNow::WaitsForDisk,
+    })?;
+    if let Plug::RemoveDisk { name } | Plug::ResizeDisk { name, .. } = &plug {
+        // An earlier server may have left one.
+        crate::layers::end_merge(hands.qmp(Action::Devices)?, name).await?;
+    }
     match plug {
         Plug::AddDisk { disk, images } => limits::add_disk(hands, ledger, disk, images).await,
         Plug::RemoveDisk { name } => devices::remove_disk(hands, ledger, &name).await,

@@ -71,6 +71,11 @@ async fn try_add_disk(
     require_new(&ledger.record.spec, &disk.name)?;
     let record = &mut ledger.record;
     let has_scsi = record.spec.disks.iter().any(|disk| disk.bus == DiskBus::VirtioScsi);
+    // A volume that the VM had before may have other layers by now.
+    record
+        .placed
+        .images
+        .retain(|old| !images.iter().any(|new| new.location == old.location));
     record.placed.images.extend(images);
     let plug = plug_disk(&record.spec.machine, &mut record.slots, has_scsi, &disk, &record.placed)?;
     ledger.edit(|fields| fields.disks.push(disk.clone()))?;
@@ -102,16 +107,23 @@ pub async fn remove_disk(hands: &Hands, ledger: &mut Ledger, name: &ShortName) -
         return Err(no_such("disk", name));
     };
     unplug(qmp, &disk_device_id(name)).await?;
-    for node in nodes_of(qmp, &disk).await? {
-        qmp.execute_raw("blockdev-del", json!({ "node-name": node }), patience::DISK_COMMAND)
-            .await?;
-    }
+    close_nodes(qmp, &disk).await?;
     ledger.record.slots.release(PluggedKind::Disk, name);
     ledger.edit(|fields| {
         fields.disks.retain(|disk| disk.name != *name);
         fields.boot_order.retain(|device| device != name);
     })?;
     ledger.write()
+}
+
+async fn close_nodes(qmp: &Qmp, disk: &Disk) -> Result<(), MachineError> {
+    for node in nodes_of(qmp, disk).await? {
+        // Its layers lie between the disk and its images.
+        crate::layers::end_merge(qmp, &disk.name).await?;
+        qmp.execute_raw("blockdev-del", json!({ "node-name": node }), patience::DISK_COMMAND)
+            .await?;
+    }
+    Ok(crate::layers::end_merge(qmp, &disk.name).await?)
 }
 
 /// The block nodes of a disk that QEMU has, starting with the one that the guest sees.
@@ -206,10 +218,7 @@ pub async fn forget_missing(qmp: &Qmp, ledger: &mut Ledger) -> Result<(), Machin
     }
     for disk in &lost_disks {
         tracing::warn!(vm = %ledger.record.id, disk = %disk.name, "is in the record, but not in QEMU");
-        for node in nodes_of(qmp, disk).await? {
-            qmp.execute_raw("blockdev-del", json!({ "node-name": node }), patience::DISK_COMMAND)
-                .await?;
-        }
+        close_nodes(qmp, disk).await?;
         ledger.record.slots.release(PluggedKind::Disk, &disk.name);
     }
     for nic in &lost_nics {

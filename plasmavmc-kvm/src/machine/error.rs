@@ -12,6 +12,8 @@ use crate::runtime::RuntimeError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum MachineError {
+    #[error(transparent)]
+    Layers(#[from] crate::layers::LayerError),
     /// The specification or the host does not allow it; nothing was created.
     #[error(transparent)]
     Refused(#[from] Refused),

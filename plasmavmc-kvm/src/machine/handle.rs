@@ -51,6 +51,8 @@ pub(super) enum Work {
     NoteLease(bool),
     /// The guard has resumed the process: let its guest continue.
     Thaw,
+    /// Lend the monitor.
+    Monitor,
     /// Detach from the process, which keeps running.
     Close,
 }
@@ -74,6 +76,7 @@ pub enum Plug {
 pub(super) struct Done {
     pub picture: Vec<u8>,
     pub description: Option<Box<Description>>,
+    pub monitor: Option<crate::qmp::Qmp>,
 }
 
 impl Work {
@@ -89,7 +92,9 @@ impl Work {
             Work::Plug(_) => Action::Devices,
             Work::Screenshot => Action::Screenshot,
             Work::Migrate(_) => Action::Migrate,
-            Work::Freeze | Work::NoteFrozen | Work::NoteLease(_) | Work::Thaw | Work::Close => return None,
+            Work::Freeze | Work::NoteFrozen | Work::NoteLease(_) | Work::Thaw | Work::Monitor | Work::Close => {
+                return None;
+            }
         })
     }
 

@@ -33,6 +33,9 @@ pub struct Channels {
     pub(super) end: Arc<Mutex<()>>,
     /// Held while a user's pause, or a change of replicas, stops or resumes the guest.
     pub(super) pausing: Arc<Mutex<()>>,
+    /// Held while devices change, or layers of disks.
+    pub(super) changing: Arc<Mutex<()>>,
+    pub(super) directory: PathBuf,
 }
 
 impl Channels {
@@ -80,6 +83,8 @@ impl Channels {
             screen: directory.path().join(file::VNC_SOCKET),
             end: Arc::default(),
             pausing: Arc::default(),
+            changing: Arc::default(),
+            directory: directory.path(),
         })
     }
 }

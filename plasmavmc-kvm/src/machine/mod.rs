@@ -26,6 +26,7 @@ mod migration;
 mod notes;
 pub mod phase;
 mod start;
+mod still;
 mod task;
 
 use std::path::PathBuf;
@@ -42,6 +43,7 @@ pub use hands::{Channels, last_words};
 pub use migration::{Description, Outgoing, Progress};
 pub use phase::{Action, NotNow, Phase, PoweredOffBy};
 pub use start::{SeedDisk, StartPlan, launch, take_over};
+pub use still::Halted;
 
 use crate::guard_client::GuardClient;
 use crate::qemu::Qemu;

@@ -128,6 +128,7 @@ impl Task {
                     Work::NoteFrozen => self.note_frozen(answer),
                     Work::NoteLease(is_leased) => self.note_lease(is_leased, answer),
                     Work::Thaw => self.begin_thaw(answer),
+                    Work::Monitor => self.lend_monitor(answer),
                     work => self.take_order(Order { work, answer }),
                 },
                 Wake::Action(outcome) => self.action_ended(outcome),

@@ -57,6 +57,7 @@ fn arguments(paths: &[String; 5], cmdline: &str) -> Option<Vec<String>> {
             location: pool_location,
             path: volume.into(),
             medium: Medium::File,
+            layers: Vec::new(),
         }],
         uefi_vars: Some(PathBuf::from(vars)),
         ..Placed::default()

@@ -199,6 +199,7 @@ async fn what_is_plugged_in_later_is_taken_over_qmp_on_both_boards() {
                 location: location.clone(),
                 path: path.clone(),
                 medium: Medium::File,
+                layers: Vec::new(),
             };
             let placed = Placed {
                 images: vec![image],

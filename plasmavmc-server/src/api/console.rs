@@ -18,6 +18,7 @@ use plasmavmc_proto::api::{
     ConnectRequest, ConsoleInput, ConsoleOutput, CreateImageRequest, DeleteVolumeRequest, DeleteVolumeResponse,
     GetVmTelemetryRequest, ListVolumesRequest, ListVolumesResponse, Operation, PullImageRequest, VmUsages, agent,
 };
+use plasmavmc_proto::api::{ExportVmRequest, ExportVmResponse, ImportVmRequest, ImportVmResponse};
 use plasmavmc_proto::node::node_client::NodeClient;
 use plasmavmc_proto::node::node_server::Node;
 use plasmavmc_proto::node::{
@@ -25,6 +26,7 @@ use plasmavmc_proto::node::{
     FetchImageResponse, FindCopyRequest, FindCopyResponse, ListUsageRequest, ListeningRequest, ListeningResponse,
     Memory, OpenReplicaRequest, OpenReplicaResponse,
 };
+use plasmavmc_proto::node::{LayerPiece, LayersRequest, ListLayersResponse, SealReplicaRequest, SealReplicaResponse};
 use plasmavmc_types::{Address, CopiesEpoch, HostId, PowerWanted, VmId};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -33,6 +35,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::backend::Backend;
 use super::error::ApiError;
+use super::points::{self, transfer};
 use super::{Member, authority, connect, guest, images, telemetry, upgrade, volumes};
 use crate::host_agent::migration;
 use crate::host_agent::{Attached, ConsoleError, Keyboard};
@@ -376,8 +379,57 @@ impl Node for NodeService {
         &self,
         request: Request<DescribeMachineRequest>,
     ) -> Result<Response<DescribeMachineResponse>, Status> {
+        let vm = points::vm_in(&request.get_ref().vm)?;
+        let settled = points::disks_of(&self.place)?.before_migration(vm).await;
+        settled.map_err(ApiError::from)?;
         Ok(Response::new(
             migration::describe(&self.place.consoles, request.get_ref()).await?,
+        ))
+    }
+
+    async fn seal_replica(
+        &self,
+        request: Request<SealReplicaRequest>,
+    ) -> Result<Response<SealReplicaResponse>, Status> {
+        let SealReplicaRequest { vm, job } = request.get_ref();
+        let (vm, job) = (points::vm_in(vm)?, job.parse().map_err(ApiError::from)?);
+        let sealed = points::disks_of(&self.place)?.seal_replica(vm, job).await;
+        Ok(Response::new(
+            sealed.map(|()| SealReplicaResponse {}).map_err(ApiError::from)?,
+        ))
+    }
+
+    type FetchLayersStream = BoxStream<'static, Result<LayerPiece, Status>>;
+
+    async fn fetch_layers(&self, request: Request<LayersRequest>) -> Result<Response<Self::FetchLayersStream>, Status> {
+        let pieces = points::disks_of(&self.place)?.send_layers(points::vm_in(&request.get_ref().vm)?);
+        Ok(Response::new(ReceiverStream::new(pieces).boxed()))
+    }
+
+    async fn list_layers(&self, request: Request<LayersRequest>) -> Result<Response<ListLayersResponse>, Status> {
+        let found = points::disks_of(&self.place)?
+            .snapshots(points::vm_in(&request.get_ref().vm)?)
+            .await;
+        let snapshots = found.map_err(ApiError::from)?;
+        Ok(Response::new(ListLayersResponse { snapshots }))
+    }
+
+    type ImportVmStream = transfer::Output<ImportVmResponse>;
+
+    async fn import_vm(
+        &self,
+        request: Request<Streaming<ImportVmRequest>>,
+    ) -> Result<Response<Self::ImportVmStream>, Status> {
+        Ok(Response::new(
+            transfer::import_here(&self.place, request.into_inner()).await?,
+        ))
+    }
+
+    type ExportVmStream = transfer::Output<ExportVmResponse>;
+
+    async fn export_vm(&self, request: Request<ExportVmRequest>) -> Result<Response<Self::ExportVmStream>, Status> {
+        Ok(Response::new(
+            transfer::export_here(&self.place, request.get_ref()).await?,
         ))
     }
 

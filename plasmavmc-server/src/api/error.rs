@@ -484,6 +484,16 @@ impl ApiError {
         }
     }
 
+    /// The same as the end of a job.
+    pub fn of_operation(&self) -> plasmavmc_types::OperationError {
+        let (code, reason) = self.row();
+        plasmavmc_types::OperationError {
+            code: code as u32,
+            reason: reason.to_owned(),
+            message: self.to_string(),
+        }
+    }
+
     /// Details for programs: ids, and what would have been valid.
     fn facts(&self) -> Vec<(String, String)> {
         let fact = |key: &str, value: &dyn ToString| (key.to_owned(), value.to_string());

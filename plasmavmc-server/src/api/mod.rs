@@ -11,6 +11,7 @@
 //!   history     what changed between two revisions, for streams that resume
 //!   vms, operations, hosts, networks, images, volumes, users, events, console, connect    the services, call by call
 //!   logins      passwords, and the logins of browsers;  alerts: where the cluster reports problems
+//!   points      snapshots, backups, imports and exports
 //!   upgrade     passes a package on to the host that is to install it
 //!   environments    objects that are declared together: the plan, and how it is carried out
 //!   authority   takes a new key of the cluster
@@ -39,6 +40,7 @@ mod networks;
 mod numbers;
 pub(crate) mod one_line;
 pub(crate) mod operations;
+pub(crate) mod points;
 pub(crate) mod requests;
 mod seen;
 pub(crate) mod show;
@@ -80,6 +82,9 @@ pub struct Member {
     pub volumes: Option<PoolVolumes>,
     /// `None` on a witness.
     pub keepers: Option<crate::host_agent::Keepers>,
+    /// `None` on a witness.
+    pub disks: Option<crate::host_agent::disks::Disks>,
+    pub jobs: points::OpenJobs,
     pub packages: crate::package::Packages,
     pub commits: Arc<CommitLatency>,
     /// The keys of the cluster.

@@ -11,7 +11,7 @@ use plasmavmc_proto::api::operation_service_server::OperationService;
 use plasmavmc_proto::api::{
     self, CancelOperationRequest, GetOperationRequest, ListOperationsRequest, ListOperationsResponse,
 };
-use plasmavmc_types::{Job, Operation, OperationId};
+use plasmavmc_types::{Job, Operation, OperationId, Task};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -73,10 +73,13 @@ pub fn known(backend: &Backend, request: &ListOperationsRequest) -> Result<ListO
         let about_vms = view.operations.values().map(|stored| &stored.value);
         let about_vms = about_vms.filter(|operation| backend.scope.sees(view, operation.vm));
         let about_vms = about_vms.filter(|operation| vm.is_none_or(|vm| operation.vm == vm));
-        let jobs = view.jobs.values().map(|stored| Listed::Job(&stored.value));
-        // Nothing says whose job it is. Whoever began one knows its id.
-        let lists_jobs = vm.is_none() && !backend.scope.is_limited();
-        let all = about_vms.map(Listed::OfVm).chain(jobs.filter(|_| lists_jobs));
+        let is_listed = |job: &&Job| match &job.task {
+            Task::Disks { vm: of, .. } if backend.scope.sees(view, *of) => vm.is_none_or(|vm| vm == *of),
+            // Nothing says whose job it is. Whoever began one knows its id.
+            _ => vm.is_none() && !backend.scope.is_limited(),
+        };
+        let jobs = view.jobs.values().map(|stored| &stored.value).filter(is_listed);
+        let all = about_vms.map(Listed::OfVm).chain(jobs.map(Listed::Job));
         let mut operations: Vec<Listed> = all.filter(is_wanted).collect();
         operations.sort_by_key(|operation| std::cmp::Reverse(operation.place()));
         let size = usize::try_from(size).unwrap_or(usize::MAX);

@@ -172,11 +172,23 @@ pub fn job(view: &ClusterView, job: &Job) -> api::Operation {
             vec![("source", source.clone()), ("pool", pool.to_string())]
         }
         Task::ApplyEnvironment { environment } => vec![("environment", environment.to_string())],
+        Task::Disks { work, .. } => work
+            .target()
+            .map(|target| ("target", target.to_string()))
+            .into_iter()
+            .collect(),
+        Task::Repository { target, .. } => vec![("target", target.to_string())],
+    };
+    let (vm_id, vm_name) = match &job.task {
+        Task::Disks { vm, name, .. } => (vm.to_string(), name.to_string()),
+        _ => Default::default(),
     };
     let parameters = parameters.into_iter().map(|(name, value)| (name.to_owned(), value));
     api::Operation {
         id: job.id.to_string(),
         kind: job.task.word().to_owned(),
+        vm_id,
+        vm_name,
         image: job.task.image().map(ToString::to_string).unwrap_or_default(),
         parameters: parameters.collect(),
         progress: Some(api::Progress {

@@ -38,7 +38,7 @@ use super::presence::Presence;
 use super::reach::Peers;
 use super::{leadership, rotate};
 use crate::alerts::Alerter;
-use crate::api::{ApiError, Backend, Member, NodeService, environments, exposed};
+use crate::api::{ApiError, Backend, Member, NodeService, environments, exposed, points};
 use crate::config::{Config, PoolKind};
 use crate::control::{Controller, Others};
 use crate::host_agent::{AgentConfig, AgentParts, CapacityRule, HostAgent, Pool};
@@ -196,8 +196,7 @@ impl Starter {
         );
         environments::keep_tidy(&backend);
         let Presence { keys, tls, clients, .. } = joined.presence;
-        let members = watch::Sender::new(Some(Arc::clone(&tls.members)));
-        let accepts = Accepts::Tls(members.subscribe());
+        let (members, accepted) = watch::channel(Some(Arc::clone(&tls.members)));
         let place = Arc::new(Member {
             backend,
             node: joined.node.clone(),
@@ -206,6 +205,8 @@ impl Starter {
             keepers: agent.as_ref().map(HostAgent::keepers),
             consoles: agent.as_ref().map(HostAgent::consoles).unwrap_or_default(),
             installer: agent.as_ref().map(HostAgent::installer).unwrap_or_default(),
+            disks: agent.as_ref().map(HostAgent::disks),
+            jobs: Default::default(),
             packages: self.packages(),
             commits: joined.commits,
             keys,
@@ -222,9 +223,10 @@ impl Starter {
         tokio::spawn(stop_controller.clone().run_until_cancelled_owned(alerter.run()));
         let exposing = agent.as_ref().map(|agent| {
             let listen = self.config.server.listen.clone();
+            tokio::spawn(points::keep_working(Arc::clone(&place)));
             exposed::keep_open(Arc::clone(&place), listen, agent.port_warnings())
         });
-        let routes = cluster_port(&place);
+        let (routes, accepts) = (cluster_port(&place), Accepts::Tls(accepted));
         let serving = serve_connections(joined.listener, accepts, routes, PEERS, joined.stop.clone());
         Ok(Running {
             place,

@@ -5,6 +5,7 @@ use std::time::Duration;
 use chainfire::kv::Consistency;
 use chainfire::service::ClusterService as MemberService;
 use chainfire::wire::CallKind;
+use plasmavmc_core::backups;
 use plasmavmc_core::protection;
 use plasmavmc_core::scope::Scope;
 use plasmavmc_core::view::{ClusterView, Heard, HostView};
@@ -98,6 +99,7 @@ fn of_view(view: &ClusterView, heard: &Heard) -> ClusterStatus {
         warnings.extend(facts.map(|warning| format!("host {name}: {warning}")));
     }
     warnings.extend(mixed_versions(view));
+    warnings.extend(backups::problems(view).into_values());
     let vms: Vec<_> = view.vms.iter().filter(|(_, vm)| vm.record.is_some()).collect();
     let shown = vms.iter().map(|(id, _)| visible::vm(view, heard, **id).state);
     ClusterStatus {
@@ -130,6 +132,14 @@ fn mixed_versions(view: &ClusterView) -> Option<String> {
 
 /// What a failure would cost.
 fn protect(status: &mut ClusterStatus, scope: &Scope, view: &ClusterView, heard: &Heard, voters: usize) {
+    let coverage = backups::coverage(view, |vm| scope.sees(view, vm));
+    status.backups = Some(plasmavmc_proto::api::BackupCoverage {
+        vms: coverage.vms,
+        backed_up: coverage.backed_up,
+        known_to_boot: coverage.known_to_boot,
+        oldest_at_ms: coverage.oldest_ms,
+        oldest_booted_at_ms: coverage.oldest_booted_ms,
+    });
     status.heartbeat_ms = view.timings().heartbeat_ms;
     status.other_timings = super::timings::behind(view);
     status.freeze_after_ms = view.timings().freeze_after_ms;

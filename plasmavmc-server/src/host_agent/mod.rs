@@ -12,6 +12,7 @@
 //!   room                 the free space of the pools
 //!   volumes              the disks of a VM: created once, and removed with it
 //!   copies               replicated disks: the copies on this host, and the replicas of its VMs
+//!   disks, turns         their sealed layers, for snapshots and backups; who may change these when
 //!   migration            carries the memory of a running VM to another host
 //!   uefi_vars, tpm       the boot entries of a guest, and its TPM, beside its first disk
 //!   pool_volumes         all volumes in the pools, also those that no VM has any more
@@ -28,6 +29,7 @@
 mod claims;
 mod console;
 mod copies;
+pub mod disks;
 pub mod facts;
 mod files;
 mod hardware;
@@ -50,6 +52,7 @@ mod storage;
 #[cfg(test)]
 mod tests;
 mod tpm;
+mod turns;
 mod uefi_vars;
 mod vms;
 mod volumes;
@@ -80,6 +83,7 @@ pub use pools::Pool;
 
 use crate::store::Cache;
 use claims::Claimant;
+use disks::Disks;
 use facts::Inventory;
 use hardware::Hardware;
 use heartbeat::Heartbeats;
@@ -183,6 +187,7 @@ pub struct HostAgent {
     consoles: ConsoleHub,
     installer: Installer,
     keepers: Keepers,
+    disks: Disks,
     rights: watch::Receiver<Rights>,
     port_warnings: watch::Sender<Vec<String>>,
     stop: CancellationToken,
@@ -191,15 +196,15 @@ pub struct HostAgent {
 
 impl HostAgent {
     /// Starts the host agent. After this call returns, it takes over running VMs as soon as the guard answers, and
-    /// makes decisions about VMs as soon as the store answers.
+    /// makes decisions about VMs as soon as the store answers. If it fails, what runs by then ends.
     pub async fn start(parts: AgentParts) -> Result<Self, AgentError> {
         let stop = parts.stop.child_token();
-        // If the start fails, what runs by then ends.
         let unfinished = stop.clone().drop_guard();
         let instance = Instance::load(&parts.config.instance, instance::boot_id()?, Hardware::own())?;
         let (rights, rights_seen) = watch::channel(Rights::default());
         let (provisioner, networking) = open_provisioner(&parts, &instance, &rights_seen, &stop).await?;
         let keepers = start_keepers(&parts, &provisioner, &rights_seen, &stop);
+        let (disks, consoles) = start_disks(&parts, &provisioner, &stop);
         let AgentParts { host, kv, cache, .. } = parts;
         let (books, books_seen) = watch::channel(Books::default());
         let probes = Probes::new(host, instance.life.nonce, provisioner.pools());
@@ -218,7 +223,6 @@ impl HostAgent {
             stop: stop.clone(),
             complained: None,
         };
-        let consoles = ConsoleHub::sampling(stop.clone());
         let installer = Installer::new(provisioner.config.guest_agent.clone());
         let (vms, told) = Vms::new(vms::Parts {
             host,
@@ -256,6 +260,7 @@ impl HostAgent {
             consoles,
             installer,
             keepers,
+            disks,
             rights: rights_seen,
             port_warnings: provisioner.networks.port_warnings(),
             stop,
@@ -276,6 +281,11 @@ impl HostAgent {
     /// Keep the copies of replicated disks on this host.
     pub fn keepers(&self) -> Keepers {
         self.keepers.clone()
+    }
+
+    /// The layers of the disks on this host.
+    pub fn disks(&self) -> Disks {
+        self.disks.clone()
     }
 
     /// The images in the pools of this host.
@@ -308,6 +318,20 @@ impl HostAgent {
         // Last, because a download from a silent publisher ends late.
         self.images.ended().await;
     }
+}
+
+fn start_disks(parts: &AgentParts, provisioner: &Arc<Provisioner>, stop: &CancellationToken) -> (Disks, ConsoleHub) {
+    let machines = ConsoleHub::sampling(stop.clone());
+    let disks = Disks {
+        host: parts.host,
+        kv: Arc::clone(&parts.kv),
+        provisioner: Arc::clone(provisioner),
+        machines: machines.clone(),
+        tls: Arc::clone(&parts.tls),
+    };
+    // It may end at any step, as the process may.
+    tokio::spawn(stop.clone().run_until_cancelled_owned(disks.clone().keep_tidy()));
+    (disks, machines)
 }
 
 fn start_keepers(

@@ -4,12 +4,11 @@
 
 use std::fs::{self, File, Metadata};
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
 use futures::future::join_all;
-use plasmavmc_kvm::image::{check_unused, size_for_people};
+use plasmavmc_kvm::image::{check_unused, layers, size_for_people};
 use plasmavmc_kvm::refused::Refused;
 use plasmavmc_types::{PoolName, VmId, Volume};
 use tokio::sync::mpsc;
@@ -21,8 +20,6 @@ use super::pools::{Pools, remove_all};
 use super::prepare::Provisioner;
 use super::storage::{Place, Silence, Storage};
 use super::vms::News;
-
-const BLOCK_BYTES: u64 = 512;
 
 /// Clones share everything.
 #[derive(Debug, Clone)]
@@ -123,6 +120,7 @@ impl PoolVolumes {
                 removed => removed.and_then(|()| File::open(directory)?.sync_all()),
             };
             removed?;
+            layers::remove_all(&directory.join(&file))?;
             match is_gone && !has_disk(&pool, directory, vm)? && !is_late.is_cancelled() {
                 true => remove_all(directory, vm),
                 false => Ok(()),
@@ -180,14 +178,15 @@ fn look(pool: &PoolName, directory: &Path) -> io::Result<Vec<Found>> {
             continue;
         };
         // The file may have been removed in the meantime.
-        let Some(metadata) = entry.metadata().ok().filter(Metadata::is_file) else {
+        let is_file = entry.metadata().as_ref().is_ok_and(Metadata::is_file);
+        let Some(used_bytes) = layers::used_bytes(&entry.path()).ok().filter(|_| is_file) else {
             continue;
         };
         found.push(Found {
             volume,
             vm,
             size_bytes: size_for_people(&entry.path()).ok(),
-            used_bytes: metadata.blocks().saturating_mul(BLOCK_BYTES),
+            used_bytes,
         });
     }
     Ok(found)

@@ -13,6 +13,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use plasmavmc_kvm::argv::{Medium, PlacedImage};
+use plasmavmc_kvm::image::layers;
 use plasmavmc_kvm::refused::{Reason, Refused};
 use plasmavmc_types::{DiskLocation, PoolId, PoolName, PoolPlace, VmId, VmSpec, Volume};
 
@@ -154,7 +155,7 @@ impl Pools {
         // An earlier attempt may have renamed it already.
         let renamed = match own.symlink_metadata() {
             Ok(_) => Ok(()),
-            Err(_) => fs::rename(&kept, &own),
+            Err(_) => layers::rename_volume(&kept, &own, || fs::rename(&kept, &own)),
         };
         let synced = renamed.and_then(|()| File::open(directory)?.sync_all());
         synced.map_err(|source| PoolError::Io {
@@ -252,6 +253,7 @@ impl Pools {
                 location: location.clone(),
                 path: directory.join(file),
                 medium: Medium::File,
+                layers: Vec::new(),
             })
         };
         locations.into_iter().filter_map(place).collect()

@@ -26,7 +26,8 @@ use plasmavmc_kvm::refused::{Reason, Refused};
 use plasmavmc_kvm::tap::TapError;
 use plasmavmc_net::NetError;
 use plasmavmc_types::{
-    AttemptId, CardName, Cdrom, Disk, Firmware, Generation, Incarnation, Processor, ShortName, VmId, VmSpec, Volume,
+    AttemptId, CardName, Cdrom, Disk, DiskFormat, Firmware, Generation, Incarnation, Processor, ShortName, VmId,
+    VmSpec, Volume,
 };
 
 use super::AgentConfig;
@@ -38,7 +39,8 @@ use super::migration::MigrationError;
 use super::networks::{NetworkError, Networks};
 use super::pools::{self, Pools};
 use super::storage::{Silence, Storage};
-use super::volumes::{find_volumes, protect_bases};
+use super::turns::Turns;
+use super::volumes::{find_volumes, protect_bases, with_layers};
 use crate::store::Cache;
 
 /// Limits the wait for hanging storage when only the files of a deleted VM are removed.
@@ -60,6 +62,7 @@ pub struct Provisioner {
     pub(super) images: Images,
     /// Shows which other VMs use a disk.
     pub(super) cache: Cache,
+    pub turns: Turns,
 }
 
 /// The parts of the host agent that prepare what VMs need.
@@ -253,6 +256,7 @@ impl Provisioner {
             qemu_img,
             claimant: Arc::new(claimant),
             cache,
+            turns: Turns::default(),
             networks,
             images,
         })
@@ -311,6 +315,9 @@ impl Provisioner {
             if !matches!(error, StartError::Copy(CopyError::UnderWay { .. })) {
                 return Err(error);
             }
+        }
+        for disk in start.spec.disks.iter().filter(|disk| disk.format == DiskFormat::Qcow2) {
+            placed = with_layers(placed, disk).await?;
         }
         placed.uefi_vars = self.incoming_uefi_vars(start).await?;
         placed.incoming = Some(incoming);

@@ -15,7 +15,7 @@ use plasmavmc_types::VmId;
 use super::prepare::{Provisioner, Start, StartError};
 
 /// It contains the id of the VM, like the names of its volumes, and is none of them.
-fn state_name(vm: VmId) -> String {
+pub(super) fn state_name(vm: VmId) -> String {
     format!("tpm.{vm}.state")
 }
 

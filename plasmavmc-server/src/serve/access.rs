@@ -122,6 +122,41 @@ const TABLE: &[(&str, Needs, &[&str])] = &[
         OPERATOR,
         &["PullImage", "ImportImage", "CreateImage", "DeleteImage"],
     ),
+    ("plasmavmc.SnapshotService", VIEWER, &["ListSnapshots"]),
+    (
+        "plasmavmc.SnapshotService",
+        OPERATOR,
+        &["CreateSnapshot", "RevertSnapshot", "DeleteSnapshot"],
+    ),
+    (
+        "plasmavmc.BackupService",
+        VIEWER,
+        &["GetBackupSettings", "ListBackupStates", "ListBackups"],
+    ),
+    ("plasmavmc.BackupService", OPERATOR, &["CreateBackup"]),
+    // These three create VMs, with whatever files of hosts the backup names.
+    (
+        "plasmavmc.BackupService",
+        ADMIN,
+        &["TestBackup", "RestoreBackup", "RestoreSettings"],
+    ),
+    (
+        "plasmavmc.BackupService",
+        ADMIN,
+        &[
+            "AddBackupTarget",
+            "ConfirmBackupKey",
+            "RemoveBackupTarget",
+            "CheckBackupTarget",
+        ],
+    ),
+    (
+        "plasmavmc.BackupService",
+        ADMIN,
+        &["SetBackupPlan", "DeleteBackupPlan", "DeleteBackup"],
+    ),
+    ("plasmavmc.TransferService", OPERATOR, &["ExportVm"]),
+    ("plasmavmc.TransferService", ADMIN, &["ImportVm"]),
     ("plasmavmc.VolumeService", VIEWER, &["ListVolumes"]),
     ("plasmavmc.VolumeService", ADMIN, &["DeleteVolume"]),
     ("plasmavmc.ClusterService", VIEWER, &["Status", "WatchOverview"]),

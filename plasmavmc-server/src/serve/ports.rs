@@ -9,6 +9,7 @@ use chainfire::kv::{Consistency, GetAnswer, Key, Kv, KvError, RangeAnswer, Range
 use chainfire::service::KvService;
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::alert_service_server::AlertServiceServer;
+use plasmavmc_proto::api::backup_service_server::BackupServiceServer;
 use plasmavmc_proto::api::cluster_service_server::ClusterServiceServer;
 use plasmavmc_proto::api::environment_service_server::EnvironmentServiceServer;
 use plasmavmc_proto::api::event_service_server::EventServiceServer;
@@ -17,6 +18,8 @@ use plasmavmc_proto::api::host_service_server::HostServiceServer;
 use plasmavmc_proto::api::image_service_server::ImageServiceServer;
 use plasmavmc_proto::api::network_service_server::NetworkServiceServer;
 use plasmavmc_proto::api::operation_service_server::OperationServiceServer;
+use plasmavmc_proto::api::snapshot_service_server::SnapshotServiceServer;
+use plasmavmc_proto::api::transfer_service_server::TransferServiceServer;
 use plasmavmc_proto::api::upgrade_service_server::UpgradeServiceServer;
 use plasmavmc_proto::api::user_service_server::UserServiceServer;
 use plasmavmc_proto::api::vm_service_server::VmServiceServer;
@@ -60,7 +63,7 @@ pub struct ClientPort {
 /// This service also answers outside of a cluster.
 const CLUSTER: &str = <ClusterServiceServer<ClusterService> as NamedService>::NAME;
 
-const NAMES: [&str; 14] = [
+const NAMES: [&str; 17] = [
     <AlertServiceServer<Api> as NamedService>::NAME,
     <VmServiceServer<Api> as NamedService>::NAME,
     <GuestServiceServer<Api> as NamedService>::NAME,
@@ -72,6 +75,9 @@ const NAMES: [&str; 14] = [
     <EventServiceServer<Api> as NamedService>::NAME,
     <EnvironmentServiceServer<Api> as NamedService>::NAME,
     <UserServiceServer<Api> as NamedService>::NAME,
+    <BackupServiceServer<Api> as NamedService>::NAME,
+    <SnapshotServiceServer<Api> as NamedService>::NAME,
+    <TransferServiceServer<Api> as NamedService>::NAME,
     <UpgradeServiceServer<Api> as NamedService>::NAME,
     CLUSTER,
     "chainfire.Kv",
@@ -156,6 +162,9 @@ fn services(service: Arc<Api>) -> Routes {
     let routes = api::add_upgrade_service(routes, service.clone(), LARGEST_REQUEST);
     let routes = api::add_environment_service(routes, service.clone(), LARGEST_ENVIRONMENT);
     let routes = api::add_alert_service(routes, service.clone(), LARGEST_REQUEST);
+    let routes = api::add_snapshot_service(routes, service.clone(), LARGEST_REQUEST);
+    let routes = api::add_backup_service(routes, service.clone(), LARGEST_REQUEST);
+    let routes = api::add_transfer_service(routes, service.clone(), LARGEST_REQUEST);
     api::add_event_service(routes, service, LARGEST_REQUEST)
 }
 

@@ -5,33 +5,15 @@
 
 use std::io;
 use std::ops::Range;
-use std::os::fd::OwnedFd;
-use std::time::Duration;
 
-use plasmavmc_kvm::argv::{Placed, disk_node};
+use plasmavmc_kvm::argv::Placed;
 use plasmavmc_types::Disk;
-use serde_json::json;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{UnixListener, UnixStream};
-use tokio::time::timeout;
+use tokio::net::UnixStream;
 
 use super::{ReplicaError, StorageDaemon, close};
+use crate::nbd::Nbd;
 
 const PART_BYTES: u64 = 1 << 20;
-/// Storage that takes longer for one part hangs.
-const PART: Duration = Duration::from_secs(60);
-
-/// The protocol of network block devices.
-mod nbd {
-    pub const GREETING: u64 = u64::from_be_bytes(*b"NBDMAGIC");
-    pub const OPTION: u64 = u64::from_be_bytes(*b"IHAVEOPT");
-    /// The current form of the protocol, and no padding.
-    pub const FLAGS: u32 = 3;
-    pub const EXPORT_NAME: u32 = 1;
-    pub const REQUEST: u32 = 0x2560_9513;
-    pub const REPLY: u32 = 0x6744_6698;
-    pub const READ: u32 = 0;
-}
 
 /// The digests of all parts of a disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,62 +42,24 @@ impl Digests {
 }
 
 /// Reads a disk that a program of QEMU's offers under this name.
-pub async fn digests(mut stream: UnixStream, export: &str) -> io::Result<Digests> {
-    let size_bytes = in_time(begin(&mut stream, export)).await?;
+pub async fn digests(stream: UnixStream, export: &str) -> io::Result<Digests> {
+    digests_of(&mut Nbd::open(stream, export).await?).await
+}
+
+async fn digests_of(disk: &mut Nbd) -> io::Result<Digests> {
+    let size_bytes = disk.size_bytes;
     let mut parts = Vec::new();
     let mut buffer = vec![0; PART_BYTES as usize];
+    // Most of a thin disk is zeros, and to compare is quicker than to hash.
+    let zeros = buffer.clone();
+    let of_zeros = blake3::hash(&zeros);
     for start in (0..size_bytes).step_by(PART_BYTES as usize) {
         let length = (size_bytes - start).min(PART_BYTES);
         let part = &mut buffer[..length as usize];
-        in_time(read(&mut stream, start, part)).await?;
-        parts.push(*blake3::hash(part).as_bytes());
+        disk.read(start, part).await?;
+        parts.push(*if *part == *zeros { of_zeros } else { blake3::hash(part) }.as_bytes());
     }
     Ok(Digests { size_bytes, parts })
-}
-
-async fn in_time<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    timeout(PART, work)
-        .await
-        .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
-}
-
-/// Returns the size of the disk.
-async fn begin(stream: &mut UnixStream, export: &str) -> io::Result<u64> {
-    if (stream.read_u64().await?, stream.read_u64().await?) != (nbd::GREETING, nbd::OPTION) {
-        return Err(io::Error::other("another program answers"));
-    }
-    stream.read_u16().await?;
-    let mut request = nbd::FLAGS.to_be_bytes().to_vec();
-    request.extend(nbd::OPTION.to_be_bytes());
-    request.extend(nbd::EXPORT_NAME.to_be_bytes());
-    request.extend((export.len() as u32).to_be_bytes());
-    request.extend(export.as_bytes());
-    stream.write_all(&request).await?;
-    let size_bytes = stream.read_u64().await?;
-    stream.read_u16().await?;
-    Ok(size_bytes)
-}
-
-async fn read(stream: &mut UnixStream, start: u64, part: &mut [u8]) -> io::Result<()> {
-    let mut request = nbd::REQUEST.to_be_bytes().to_vec();
-    request.extend(nbd::READ.to_be_bytes());
-    // It comes back with the reply.
-    request.extend(start.to_be_bytes());
-    request.extend(start.to_be_bytes());
-    request.extend((part.len() as u32).to_be_bytes());
-    stream.write_all(&request).await?;
-    let (reply, error, from) = (
-        stream.read_u32().await?,
-        stream.read_u32().await?,
-        stream.read_u64().await?,
-    );
-    if (reply, from) != (nbd::REPLY, start) {
-        return Err(io::Error::other("the answer belongs to no request"));
-    }
-    if error != 0 {
-        return Err(io::Error::from_raw_os_error(error.cast_signed()));
-    }
-    stream.read_exact(part).await.map(drop)
 }
 
 impl StorageDaemon {
@@ -123,25 +67,14 @@ impl StorageDaemon {
     pub async fn digests(&self, disk: &Disk, placed: &Placed) -> Result<Digests, ReplicaError> {
         let (path, _) = placed.resolve(&format!("disks[{}]", disk.name), &disk.location)?;
         close(path).await?;
-        let failed = |source| ReplicaError::io("read", path)(source);
-        // Nobody else can enter it.
-        let directory = tempfile::tempdir().map_err(failed)?;
-        let socket = directory.path().join("content");
-        let listener = UnixListener::bind(&socket)
-            .and_then(UnixListener::into_std)
-            .map_err(failed)?;
-        listener.set_nonblocking(false).map_err(failed)?;
-        let export = json!({ "type": "nbd", "id": "content", "node-name": disk_node(&disk.name), "name": disk.name });
         let disk = Disk {
             read_only: true,
             ..disk.clone()
         };
-        let started = self.start(&disk, placed, OwnedFd::from(listener), &export, None, path);
-        let mut child = started.await?;
-        let stream = UnixStream::connect(&socket).await.map_err(failed)?;
-        let read = digests(stream, disk.name.as_str()).await;
-        let _ = child.kill().await;
-        read.map_err(failed)
+        let mut served = self.serve(&disk, placed, false).await?;
+        let read = digests_of(&mut served.content).await;
+        served.end().await;
+        read.map_err(ReplicaError::io("read", path))
     }
 }
 

@@ -15,21 +15,19 @@
 mod compare;
 mod open;
 
-use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use plasmavmc_kvm::argv::Placed;
-use plasmavmc_kvm::image::{ImageError, QemuImg};
+use plasmavmc_kvm::image::{ImageError, QemuImg, layers};
 use plasmavmc_kvm::refused::Refused;
 use plasmavmc_types::Disk;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
-use rustix::io::Errno;
 use tokio::task::spawn_blocking;
 
 pub use compare::{Digests, digests};
-pub use open::{Opened, Opening, StorageDaemon, close, opened};
+pub use open::{Opened, Opening, Served, StorageDaemon, close, monitor, opened};
 
 /// How many files may be put aside for one disk.
 const MAX_ASIDE: u32 = 1000;
@@ -53,7 +51,7 @@ pub enum ReplicaError {
 }
 
 impl ReplicaError {
-    fn io(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+    pub(crate) fn io(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
         move |source| Self::Io { what, path, source }
     }
@@ -96,13 +94,9 @@ fn rename_aside(path: &Path) -> io::Result<PathBuf> {
         let mut name = path.as_os_str().to_owned();
         name.push(format!(".aside-{number}"));
         let aside = PathBuf::from(name);
-        match renameat_with(CWD, path, CWD, &aside, RenameFlags::NOREPLACE) {
-            Ok(()) => {
-                File::open(path.parent().unwrap_or(Path::new("/")))?.sync_all()?;
-                return Ok(aside);
-            }
-            Err(Errno::EXIST) => {}
-            Err(errno) => return Err(errno.into()),
+        if !aside.try_exists()? {
+            let rename = || Ok(renameat_with(CWD, path, CWD, &aside, RenameFlags::NOREPLACE)?);
+            return layers::rename_volume(path, &aside, rename).map(|()| aside);
         }
     }
     Err(io::Error::other(format!("{MAX_ASIDE} files were put aside already")))

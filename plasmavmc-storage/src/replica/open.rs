@@ -1,11 +1,11 @@
 //! Runs the programs that write replicas, and finds those of an earlier server.
 //!
 //! The program gets its listening socket as its standard input: we can set its options, and the program needs no other
-//! network.
+//! network. The socket of its monitor is its standard output.
 
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -13,19 +13,25 @@ use std::time::Duration;
 use plasmavmc_kvm::argv::{Placed, disk_node, image_nodes};
 use plasmavmc_kvm::copies::ReplicaName;
 use plasmavmc_kvm::guard_client::Lifeline;
-use plasmavmc_types::Disk;
+use plasmavmc_kvm::image::layers;
+use plasmavmc_kvm::layers::on_disk;
+use plasmavmc_kvm::qmp::{self, ConnectError, Qmp};
+use plasmavmc_types::{Disk, DiskFormat};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use serde_json::{Value, json};
+use tempfile::TempDir;
 use tokio::io::AsyncReadExt;
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::{TcpSocket, TcpStream, UnixStream};
 use tokio::process::Child;
 use tokio::time::timeout;
 
 use super::ReplicaError;
 use crate::confined::confined;
 use crate::import::read_complaint;
+use crate::nbd::Nbd;
 
 const PROGRAM: &str = "qemu-storage-daemon";
+const CONTENT: &str = "content";
 /// On a busy host.
 const START: Duration = Duration::from_secs(20);
 const TERMINATE: Duration = Duration::from_secs(2);
@@ -73,6 +79,31 @@ pub struct Opened {
     pub pid: i32,
 }
 
+/// Where a program listens.
+struct Sockets {
+    content: OwnedFd,
+    monitor: Option<OwnedFd>,
+}
+
+/// A disk that a program has open for this process. The program ends with this value, or with this process.
+#[derive(Debug)]
+pub struct Served {
+    child: Child,
+    directory: TempDir,
+    pub(crate) content: Nbd,
+}
+
+impl Served {
+    pub async fn monitor(&self, disk: &Disk) -> Result<Qmp, ConnectError> {
+        monitor(self.directory.path(), disk).await
+    }
+
+    /// Returns once the files are closed.
+    pub async fn end(mut self) {
+        let _ = timeout(KILL, self.child.kill()).await;
+    }
+}
+
 impl StorageDaemon {
     /// Ends older programs of the same file, and opens it for the VM's host. Returns where.
     pub async fn open(&self, opening: Opening<'_>) -> Result<SocketAddr, ReplicaError> {
@@ -93,7 +124,13 @@ impl StorageDaemon {
             "name": name.export_of(&disk.name),
             "writable": true,
         });
-        let mut child = self.start(disk, placed, socket, &export, Some(keys), path).await?;
+        // Without it the replica works as well, but gets no snapshots.
+        let monitor = listen_in(keys, &monitor_name(disk)).ok();
+        let sockets = Sockets {
+            content: socket,
+            monitor,
+        };
+        let mut child = self.start(disk, placed, sockets, &export, Some(keys)).await?;
         let greeted = timeout(START, greeting(address));
         let problem = tokio::select! {
             greeted = greeted => match greeted {
@@ -106,18 +143,63 @@ impl StorageDaemon {
         Err(failed(&mut child, path, problem).await)
     }
 
+    /// Opens a disk for this process alone. `is_written`: through [`Served::content`].
+    pub async fn serve(&self, disk: &Disk, placed: &Placed, is_written: bool) -> Result<Served, ReplicaError> {
+        let (path, _) = placed.resolve(&format!("disks[{}]", disk.name), &disk.location)?;
+        let unreachable = |source| ReplicaError::io("reach the storage program for", path)(source);
+        // Nobody else can enter it.
+        let directory = tempfile::tempdir().map_err(unreachable)?;
+        let sockets = Sockets {
+            content: listen_in(directory.path(), CONTENT).map_err(unreachable)?,
+            monitor: Some(listen_in(directory.path(), &monitor_name(disk)).map_err(unreachable)?),
+        };
+        let node = disk_node(&disk.name);
+        let export =
+            json!({ "type": "nbd", "id": CONTENT, "node-name": node, "name": CONTENT, "writable": is_written });
+        let mut child = self.start(disk, placed, sockets, &export, None).await?;
+        let opened = async { Nbd::open(UnixStream::connect(directory.path().join(CONTENT)).await?, CONTENT).await };
+        match opened.await {
+            Ok(content) => Ok(Served {
+                child,
+                directory,
+                content,
+            }),
+            Err(error) => Err(failed(&mut child, path, error.to_string()).await),
+        }
+    }
+
     /// Starts the program. It is ready some milliseconds later.
-    pub(super) async fn start(
+    async fn start(
         &self,
         disk: &Disk,
         placed: &Placed,
-        socket: OwnedFd,
+        sockets: Sockets,
         export: &Value,
         keys: Option<&Path>,
-        path: &Path,
     ) -> Result<Child, ReplicaError> {
-        let mut command = confined(&self.program, self.user, &[]).await;
-        for mut node in image_nodes(disk, placed)? {
+        let (path, _) = placed.resolve(&format!("disks[{}]", disk.name), &disk.location)?;
+        let mut placed = placed.clone();
+        if disk.format == DiskFormat::Qcow2 && placed.layers(&disk.location).is_empty() {
+            let volume = path.to_owned();
+            let found = on_disk(move || layers::read(&volume)).await;
+            placed = placed.with_files(&disk.location, path, &found.map_err(ReplicaError::io("read", path))?);
+        }
+        // One that serves this server cannot be found by the next, and its locks would keep the VM from starting.
+        let is_ours = keys.is_none();
+        let mut command = confined(
+            if is_ours { Path::new("setpriv") } else { &self.program },
+            self.user,
+            &[],
+        )
+        .await;
+        if is_ours {
+            command.args(["--pdeathsig=KILL", "--"]).arg(&self.program);
+        }
+        if sockets.monitor.is_some() {
+            command.args(["--chardev", "socket,id=monitor,fd=1,server=on,wait=off"]);
+            command.args(["--monitor", "chardev=monitor"]);
+        }
+        for mut node in image_nodes(disk, &placed)? {
             // QEMU sends the free space of a disk as zeros if the disk has a replica already.
             if node["node-name"] == disk_node(&disk.name) && node["discard"] == "unmap" && !disk.read_only {
                 node["detect-zeroes"] = "unmap".into();
@@ -135,17 +217,33 @@ impl StorageDaemon {
         command
             // So that people and scripts see which pool it belongs to.
             .current_dir(path.parent().unwrap_or(path))
-            .stdin(socket)
-            .stdout(Stdio::null())
+            .stdin(sockets.content)
+            .stdout(sockets.monitor.map_or_else(Stdio::null, Stdio::from))
             .stderr(Stdio::piped())
             // A signal from this server's terminal is not for it.
             .process_group(0)
-            // One that only reads serves this server, and cannot be found by the next.
-            .kill_on_drop(disk.read_only);
+            .kill_on_drop(is_ours);
         command
             .spawn()
             .map_err(ReplicaError::io("start the storage program for", path))
     }
+}
+
+/// Listens at a socket in a directory, however long the path of that is.
+fn listen_in(directory: &Path, name: &str) -> io::Result<OwnedFd> {
+    let opened = std::fs::File::open(directory)?;
+    let path = PathBuf::from(format!("/proc/self/fd/{}/{name}", opened.as_raw_fd()));
+    layers::remove(&path)?;
+    Ok(std::os::unix::net::UnixListener::bind(path)?.into())
+}
+
+fn monitor_name(disk: &Disk) -> String {
+    format!("{}.sock", disk.name)
+}
+
+/// Connects to the monitor of the program that has a replica open. `keys` is the directory of [`Opening::keys`].
+pub async fn monitor(keys: &Path, disk: &Disk) -> Result<Qmp, ConnectError> {
+    Ok(qmp::connect(&keys.join(monitor_name(disk)), START).await?.qmp)
 }
 
 /// QEMU 7.2 does not set `TCP_NODELAY` for its connections, which makes them ten times slower. They inherit it.
@@ -244,7 +342,8 @@ fn read_arguments(line: &[u8]) -> Option<(PathBuf, String)> {
     let export = values("--export")
         .into_iter()
         .find(|export| export["writable"] == true)?;
-    let mut nodes = values("--blockdev").into_iter();
+    // Its sealed layers come before it.
+    let mut nodes = values("--blockdev").into_iter().rev();
     let file = nodes.find(|node| node["filename"].is_string() && node["read-only"] == false)?;
     Some((file["filename"].as_str()?.into(), export["name"].as_str()?.to_owned()))
 }

@@ -13,6 +13,7 @@ use plasmavmc_tests::bench::report::Report;
 use plasmavmc_tests::bench::sections::Section;
 use plasmavmc_tests::cluster::environment::bench as bench_apply;
 use plasmavmc_tests::cluster::ha::failover;
+use plasmavmc_tests::cluster::ha::layers::bench as bench_backup;
 use plasmavmc_tests::cluster::ha::migration::bench as bench_move;
 use plasmavmc_tests::cluster::page;
 use plasmavmc_tests::{bench_cluster, bench_disk, bench_guest, bench_image, bench_vm};
@@ -40,6 +41,8 @@ enum Command {
     Page,
     /// What a replica costs the writes to a disk.
     Disk(bench_disk::Options),
+    /// A full backup and an incremental one, and what they cost the guest.
+    Backup(bench_backup::Options),
     /// Importing images, cloning them and booting them, compared with the same by hand.
     Image(bench_image::Options),
     /// What plasmavmc-agent costs in a guest, and 500 guests on their host.
@@ -84,6 +87,7 @@ fn main() -> ExitCode {
         Command::Move(options) => run_move(&options),
         Command::Page => page::drive("tests/bench.mjs"),
         Command::Disk(options) => run_disk(&options),
+        Command::Backup(options) => run_backup(&options),
         Command::Image(options) => run_image(&options),
         Command::Guest(options) => run_guest(&options),
         Command::Apply(options) => run_apply(&options),
@@ -129,6 +133,11 @@ fn run_failover(options: &failover::Options) -> Result<()> {
 #[tokio::main(flavor = "current_thread")]
 async fn run_disk(options: &bench_disk::Options) -> Result<()> {
     println!("{}", serde_json::to_string(&bench_disk::run(options).await?)?);
+    Ok(())
+}
+
+fn run_backup(options: &bench_backup::Options) -> Result<()> {
+    println!("{}", serde_json::to_string(&bench_backup::run(options)?)?);
     Ok(())
 }
 

@@ -40,6 +40,8 @@ enum Command {
     Ha(ha::torture::Options),
     /// Guests with replicated disks, under faults of both copies. No acknowledged write may get lost.
     Disks(ha::replicas::torture::Options),
+    /// A fault in each snapshot, merge, revert, backup and restore. Every point must be one that the guest lived through.
+    Layers(ha::layers::torture::Options),
     /// Live migrations with shared, replicated and local disks, first in a row, then with a fault in each.
     Migrate(ha::migration::torture::Options),
     /// Empties a host with busy guests, and measures their pauses.
@@ -89,6 +91,9 @@ fn main() -> ExitCode {
         Command::Ha(options) => ha::torture::run(&options).and_then(|report| print(&report, report.is_success())),
         Command::Disks(options) => {
             ha::replicas::torture::run(&options).and_then(|report| print(&report, report.is_success()))
+        }
+        Command::Layers(options) => {
+            ha::layers::torture::run(&options).and_then(|report| print(&report, report.is_success()))
         }
         Command::Migrate(options) => {
             ha::migration::torture::run(&options).and_then(|report| print(&report, report.is_success()))

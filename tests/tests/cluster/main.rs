@@ -2,6 +2,7 @@
 
 mod agent_gate;
 mod apply;
+mod backups;
 mod bridge;
 mod comeback;
 mod copies;
@@ -21,6 +22,7 @@ mod install;
 mod lan;
 mod life;
 mod migration;
+mod moving_in;
 mod one_way;
 mod page;
 mod partition;
@@ -35,6 +37,7 @@ mod screen;
 mod server_killed;
 mod setup_bridge;
 mod shared_disk;
+mod snapshots;
 mod timings;
 mod witness;
 

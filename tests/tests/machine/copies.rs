@@ -60,6 +60,7 @@ impl Scene {
                 location: disk.location.clone(),
                 path: path("there").join(disk.name.as_str()),
                 medium: Medium::File,
+                layers: Vec::new(),
             });
             replica::create(&images, disk, &there).await?;
         }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use plasmavmc_tests::cluster::ha::Sampler;
 use plasmavmc_tests::cluster::{PUBLISHER, Programs, Publisher, measured, offer};
-use plasmavmc_tests::prose::{Block, Home, Place, blocks};
+use plasmavmc_tests::prose::{Block, Home, NAMES, Place, blocks};
 use plasmavmc_tests::vms::debian_disk;
 
 const GRPCURL_ENV: &str = "PLASMAVMC_GRPCURL";
@@ -305,6 +305,9 @@ fn typed_on_three_hosts(runbook: &str) -> Result<(Home, String)> {
             .and_then(|rest| rest.strip_suffix(": it dies"))
         {
             Some(host) => home.power_cut(host)?,
+            None if first_line == "# on every host: it restarts" => {
+                NAMES.iter().try_for_each(|host| home.power_cycle(host))?
+            }
             None => drop(home.type_in(&block).context(runbook.to_owned())?),
         }
     }
@@ -321,6 +324,11 @@ fn three_hosts_at_home_become_a_cluster_as_the_runbook_prints_it() -> Result<()>
 #[test]
 fn a_vm_with_two_copies_survives_its_host_as_the_runbook_prints_it() -> Result<()> {
     typed_on_three_hosts("runbooks/a-vm-survives-its-host.md").map(drop)
+}
+
+#[test]
+fn a_destroyed_cluster_comes_back_from_its_backups_as_the_runbook_prints_it() -> Result<()> {
+    typed_on_three_hosts("runbooks/cluster-destroyed.md").map(drop)
 }
 
 /// Tests the second unit of the package. Only two hosts are left, so the cluster needs both for every decision.

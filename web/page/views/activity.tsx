@@ -10,10 +10,12 @@ import { isOperator } from '../session';
 
 const FAILURES_SHOWN_MS = 3600_000;
 const MOST = 5;
+const CAN_BE_CANCELLED = ['migrate', 'pull', 'create', 'start', 'apply', 'backup', 'backup-test', 'restore'];
 
 const dismissed = signal<string[]>([]);
 
-const objectOf = ({ vmName, image, parameters }: Operation) => vmName || image || parameters['environment'];
+const objectOf = ({ vmName, image, parameters }: Operation) =>
+  vmName || image || parameters['environment'] || parameters['target'];
 
 /** The server's advice names commands. For the most frequent failure, the page has its own. */
 function whyFailed({ reason, message }: OperationError): string {
@@ -39,7 +41,7 @@ export function Progress({ of: operation }: { of: Operation }) {
 
 function Line({ operation }: { operation: Operation }) {
   const { id, kind, error, vmId } = operation;
-  const canCancel = isOperator.value && ['migrate', 'pull', 'create', 'start', 'apply'].includes(kind);
+  const canCancel = isOperator.value && CAN_BE_CANCELLED.includes(kind);
   return (
     <li>
       <State of={error ? [`${kind} failed`, 'bad'] : [kind, 'busy']} />

@@ -2,7 +2,8 @@
 import { computed } from '@preact/signals';
 import { useEffect } from 'preact/hooks';
 import { sentence } from '../api';
-import { hosts, rows, status } from '../cluster';
+import { hosts, now, rows, status } from '../cluster';
+import { age, count } from '../format';
 import { isOperator } from '../session';
 import { verdict } from '../verdict';
 import { Activity } from './activity';
@@ -50,6 +51,22 @@ function Warnings() {
   ) : null;
 }
 
+/** What `plasmavmc cluster status` says about backups. Empty: no VM has disks. */
+const coverage = computed(() => {
+  const backups = status.value?.backups;
+  if (!backups?.vms) return '';
+  if (!backups.backedUp) return 'none';
+  const old = (atMs: bigint) => `at most ${age(now.value, atMs)} old`;
+  const booted = backups.knownToBoot
+    ? `${backups.knownToBoot} known to boot, ${old(backups.oldestBootedAtMs)}`
+    : 'none is known to boot';
+  return `${backups.backedUp} of ${count(backups.vms, 'VM')} with disks, ${old(backups.oldestAtMs)}; ${booted}`;
+});
+
+function BackupCoverage() {
+  return coverage.value ? <p class="muted">Backups: {coverage}.</p> : null;
+}
+
 function HostCards() {
   return (
     <section class="hosts" aria-label="Hosts">
@@ -66,6 +83,7 @@ export function Overview() {
     <>
       <Verdict />
       <Warnings />
+      <BackupCoverage />
       <HostCards />
       <Activity />
       <VmTable />

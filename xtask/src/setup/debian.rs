@@ -66,6 +66,20 @@ const FAKETIME: &str = if cfg!(target_arch = "aarch64") {
     "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1"
 };
 
+/// Other programs that read and serve repositories of backups.
+pub const FOR_BACKUPS: &[Program] = &[
+    Program {
+        name: "restic",
+        package: "restic",
+        used_for: "showing that restic reads our backups",
+    },
+    Program {
+        name: "rclone",
+        package: "rclone",
+        used_for: "backups on SFTP and S3, and the servers in their tests",
+    },
+];
+
 /// The browser of the tests.
 pub const FOR_THE_PAGE: &[Program] = &[
     Program {

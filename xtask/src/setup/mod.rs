@@ -99,6 +99,7 @@ pub fn ensure(checkout: &Checkout, purpose: Purpose) -> Result<()> {
     }
     if purpose == Purpose::Test {
         debian::ensure(debian::FOR_THE_PAGE)?;
+        debian::ensure(debian::FOR_BACKUPS)?;
     }
     if purpose.compares_with_peers() {
         etcd::ensure(checkout)?;

@@ -31,6 +31,7 @@ const EVERYTHING_BELOW_SERVER: &[&str] = &[
     "plasmavmc-guard",
     "plasmavmc-net",
     "plasmavmc-storage",
+    "plasmavmc-backup",
     "plasmavmc-identity",
     "plasmavmc-agent",
     "plasmavmc-proto",
@@ -79,6 +80,13 @@ const LAYERS: &[Layer] = &[
         name: "plasmavmc-storage",
         // Reads the headers of images, and runs qemu-img.
         workspace: &[TYPES, "plasmavmc-kvm"],
+        external: None,
+        never: STORES,
+    },
+    Layer {
+        name: "plasmavmc-backup",
+        // Speaks HTTPS as the downloads of images do.
+        workspace: &[TYPES, "plasmavmc-storage"],
         external: None,
         never: STORES,
     },

@@ -9,10 +9,11 @@ mod drives;
 mod guest;
 mod text;
 
+use plasmavmc_proto::api::CreateVmRequest;
 use plasmavmc_types::VmNumber;
 
 use super::environment::{Environment, Vm};
-use super::{Problem, names};
+use super::{Moving, Problem, names};
 use text::Config;
 
 pub use text::setting;
@@ -77,6 +78,45 @@ pub fn add(environment: &mut Environment, file: &str, text: &str) -> Result<(), 
     rest(&mut vm, config);
     environment.vms.push(vm);
     Ok(())
+}
+
+/// Finds what a converted VM brings along.
+pub fn moving(mut vm: CreateVmRequest, mut notes: Vec<String>, text: &str) -> Result<Moving, Problem> {
+    let mut config = Config::read(text)?;
+    let mut property = |key: &str, first: &str| config.take(key).map(|setting| setting.properties(first));
+    let (mut volumes, mut devices) = (Vec::new(), Vec::new());
+    vm.disks.retain_mut(|disk| {
+        let file = property(&disk.name, "file")
+            .and_then(|mut drive| drive.take("file"))
+            .unwrap_or_default();
+        let is_volume = !std::mem::take(&mut disk.image).is_empty();
+        match is_volume {
+            true => volumes.push((disk.name.clone(), file)),
+            false => devices.push(disk.name.clone()),
+        }
+        is_volume
+    });
+    // The older variables of 128 KiB belong to another build of the firmware.
+    let uefi_vars = property("efidisk0", "file")
+        .and_then(|mut vars| vars.take("efitype").filter(|it| it == "4m").and(vars.take("file")));
+    let uuid = property("smbios1", "uuid")
+        .and_then(|mut smbios| smbios.take("uuid"))
+        .unwrap_or_default();
+    let starts_at_boot = config.take("onboot").is_some_and(|setting| setting.is_on());
+    notes.retain(|note| uefi_vars.is_none() || !note.starts_with("`efidisk0`"));
+    vm.boot_order.retain(|name| !devices.contains(name));
+    let is_device =
+        |setting: &text::Setting| matches!(setting.kind(), "hostpci" | "usb" | "parallel" | "virtiofs" | "tpmstate");
+    devices.extend(config.rest().into_iter().filter(is_device).map(|setting| setting.key));
+    Ok(Moving {
+        vm,
+        notes,
+        devices,
+        volumes,
+        uefi_vars,
+        uuid,
+        starts_at_boot,
+    })
 }
 
 fn policies(vm: &mut Vm, config: &mut Config) -> Result<(), Problem> {

@@ -11,23 +11,25 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use plasmavmc_core::room;
+use plasmavmc_core::copies::Known;
+use plasmavmc_core::{points, room};
 use plasmavmc_kvm::argv::Placed;
 use plasmavmc_kvm::copies::ReplicaName;
+use plasmavmc_kvm::image::layers;
 use plasmavmc_proto::node::OpenReplicaResponse;
 use plasmavmc_storage::replica::{self, Opening, StorageDaemon};
 use plasmavmc_types::{CopiesEpoch, HostId, PoolName, VmId, VmSpec, Volume};
 use serde::{Deserialize, Serialize};
 
 use super::{KeeperError, Open, Parts, on_disk};
+use crate::host_agent::disks::ship;
 use crate::host_agent::identity::{PoolError, replace_synced};
 use crate::host_agent::images::CopyError;
+use crate::host_agent::pools::Pools;
 use crate::host_agent::prepare::StartError;
-use crate::host_agent::room::BLOCK_BYTES;
 use crate::host_agent::storage;
 
 const ID: &str = "id";
@@ -82,7 +84,7 @@ impl Files {
                     images: pools.place(vm, &spec, &volumes),
                     ..Placed::default()
                 },
-                notes: pools.mounted(pool)?.join(format!(".copy.{vm}")),
+                notes: pools.mounted(pool)?.join(notes_name(vm)),
                 pool: pool.clone(),
                 vm,
                 spec,
@@ -156,18 +158,52 @@ impl Files {
                 provided => break provided?,
             }
         }
-        for disk in &request.disks(&self.spec) {
-            let created = replica::create(&provisioner.qemu_img, disk, &self.placed).await;
-            if let Err(error) = created {
-                // Otherwise the empty files would be put aside at each try.
-                self.delete().await?;
-                return Err(StartError::from(error).into());
-            }
+        if let Err(error) = self.create_files(request).await {
+            // Otherwise the empty files would be put aside at each try.
+            self.delete().await?;
+            return Err(error);
         }
         self.name(copy).await
     }
 
+    async fn create_files(&self, request: &Open) -> Result<(), KeeperError> {
+        let (provisioner, disks) = (&self.parts.provisioner, request.disks(&self.spec));
+        let _turn = provisioner.turns.take(self.vm).await;
+        // A crash may have left some.
+        self.on_disk(|files| Ok(files.paths.iter().try_for_each(|path| layers::remove_all(path))?))
+            .await?;
+        for disk in &disks {
+            let created = replica::create(&provisioner.qemu_img, disk, &self.placed).await;
+            created.map_err(StartError::from)?;
+        }
+        let owner = self.parts.cache.read(|view| {
+            let known = Known::of(view, self.vm).filter(|_| !points::of(view, self.vm).snapshots.is_empty())?;
+            super::fill::address_of(view, known.owner()).ok().cloned()
+        });
+        let Some(owner) = owner else { return Ok(()) };
+        self.check_room(request).await?;
+        let fetched = ship::fetch(
+            (&self.parts.tls, &owner),
+            &provisioner.qemu_img,
+            (self.vm, &disks),
+            &self.placed,
+        );
+        fetched
+            .await
+            .map_err(|error| KeeperError::Peer(crate::chain::chain(&error)))
+    }
+
+    /// Whether a disk has sealed layers.
+    pub async fn has_layers(&self) -> Result<bool, KeeperError> {
+        self.on_disk(|files| {
+            let layers = files.paths.iter().map(|path| layers::list(path, layers::LAYER));
+            Ok(!layers.collect::<io::Result<Vec<_>>>()?.concat().is_empty())
+        })
+        .await
+    }
+
     pub async fn put_aside(&self) -> Result<(), KeeperError> {
+        let _turn = self.parts.provisioner.turns.take(self.vm).await;
         for path in &self.paths {
             if tokio::fs::try_exists(path).await? {
                 let aside = replica::put_aside(path).await?;
@@ -178,12 +214,14 @@ impl Files {
     }
 
     pub async fn delete(&self) -> Result<(), KeeperError> {
+        let _turn = self.parts.provisioner.turns.take(self.vm).await;
         self.on_disk(|files| {
             files
                 .paths
                 .iter()
                 .chain(&files.uefi_vars)
                 .try_for_each(|path| unless_gone(fs::remove_file(path)))?;
+            files.paths.iter().try_for_each(|path| layers::remove_all(path))?;
             files.sync_directories()
         })
         .await?;
@@ -197,8 +235,8 @@ impl Files {
             for disk in files.spec.written_disks() {
                 let Some(volume) = disk.own_volume() else { continue };
                 let pool = files.parts.provisioner.pools().mounted(&volume.pool)?;
-                let blocks = fs::metadata(pool.join(volume.file_name(files.vm)))?.blocks();
-                taken.insert(disk.name.to_string(), blocks * BLOCK_BYTES);
+                let used_bytes = layers::used_bytes(&pool.join(volume.file_name(files.vm)))?;
+                taken.insert(disk.name.to_string(), used_bytes);
             }
             Ok(taken)
         })
@@ -230,6 +268,7 @@ impl Files {
 
     /// Opens the files at this address of the host, and answers the request.
     pub async fn open(&self, request: &Open, name: &ReplicaName, address: IpAddr) -> Result<(), KeeperError> {
+        let _turn = self.parts.provisioner.turns.take(self.vm).await;
         self.check_room(request).await?;
         let user = self.parts.user();
         let daemon = StorageDaemon {
@@ -272,6 +311,15 @@ impl Files {
         }
         answer(last).await
     }
+}
+
+fn notes_name(vm: VmId) -> String {
+    format!(".copy.{vm}")
+}
+
+/// The directory with the notes of this host's copy, and with the monitors of its programs.
+pub fn notes_of(pools: &Pools, vm: VmId, spec: &VmSpec) -> Option<PathBuf> {
+    Some(pools.directory(spec.own_pools().first()?)?.join(notes_name(vm)))
 }
 
 fn unless_gone(removed: io::Result<()>) -> io::Result<()> {

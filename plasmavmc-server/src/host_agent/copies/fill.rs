@@ -63,7 +63,7 @@ pub(super) fn name_of(copy: &Copy) -> Option<ReplicaName> {
     Some(ReplicaName::new(copy.id, copy.export.get(), copy.boot?))
 }
 
-fn address_of(view: &ClusterView, host: HostId) -> Result<&Address, KeeperError> {
+pub(super) fn address_of(view: &ClusterView, host: HostId) -> Result<&Address, KeeperError> {
     let found = peers::hosts(view).find(|(id, ..)| *id == host);
     let (.., address) = found.ok_or_else(|| KeeperError::Peer("it has left the cluster".to_owned()))?;
     Ok(address)
@@ -126,7 +126,18 @@ impl Fill {
         Ok(self.copies.attach(&replica).await?)
     }
 
-    pub async fn run(self, lacks: Lacks, patience: Duration) -> Result<(), KeeperError> {
+    async fn has_layers(&self) -> Result<bool, KeeperError> {
+        Files::find(&self.parts, self.vm, self.spec.clone())
+            .await?
+            .has_layers()
+            .await
+    }
+
+    pub async fn run(self, mut lacks: Lacks, patience: Duration) -> Result<(), KeeperError> {
+        // The first copy of QEMU takes only the newest layer of a disk.
+        if lacks == Lacks::Everything && self.has_layers().await? {
+            lacks = Lacks::Unknown;
+        }
         if lacks != Lacks::Marked {
             self.copies.track(&self.copy.id.to_string()).await?;
         }
@@ -138,11 +149,14 @@ impl Fill {
         let copied = async {
             if lacks == Lacks::Everything {
                 self.copies.first_copy(&self.name, limit_mb).await?;
+                if self.has_layers().await? {
+                    return Err(KeeperError::Peer("the disks were sealed meanwhile".to_owned()));
+                }
             }
-            self.copies.catch_up(&self.name, limit_mb).await
+            Ok(self.copies.catch_up(&self.name, limit_mb).await?)
         };
         tokio::select! {
-            copied = copied => Ok(copied.map(drop)?),
+            copied = copied => copied.map(drop),
             why = self.copies.until_lost(&self.name, patience) => Err(KeeperError::Peer(why)),
         }
     }

@@ -44,6 +44,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 
+pub(super) use files::notes_of;
+
 use super::identity::PoolError;
 use super::prepare::{Provisioner, Start, StartError};
 use crate::chain::chain;

@@ -54,6 +54,8 @@ pub enum CopyError {
     },
     #[error("{image} is on no host that can be reached: {why}. Start the host that has it, or pull the image again")]
     Nowhere { image: String, why: String },
+    #[error("{0}")]
+    Busy(&'static str),
 }
 
 fn percent(progress: Progress) -> String {

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use plasmavmc_core::originals::{Original, job_of};
+use plasmavmc_core::originals::Original;
+use plasmavmc_core::points::image_job_of;
 use plasmavmc_kvm::argv::Placed;
 use plasmavmc_kvm::image::QemuImg;
 use plasmavmc_storage::import::{Pool, flatten};
@@ -15,10 +16,13 @@ use super::{CopyError, Images};
 use crate::failpoint;
 
 impl Images {
-    /// Fails while a disk of this VM is read.
+    /// Fails while a disk of this VM is read, sealed or replaced.
     pub fn check_unread(&self, vm: VmId) -> Result<(), CopyError> {
         self.0.cache.read(|view| {
-            let read = job_of(view, vm).and_then(|job| Some((job, job.task.image()?)));
+            if let Some(why) = plasmavmc_core::points::holds_back(view, vm) {
+                return Err(CopyError::Busy(why));
+            }
+            let read = image_job_of(view, vm).and_then(|job| Some((job, job.task.image()?)));
             let Some((job, image)) = read else {
                 return Ok(());
             };

@@ -122,6 +122,7 @@ async fn launch_receiver(
 ) -> Result<Machine, StartError> {
     let source = link.description().await?;
     start.spec = source.spec.clone();
+    let _turn = provisioner.turns.take(start.id).await;
     let planned = provisioner.plan_incoming(&start, source.incoming.clone());
     let (_room, mut plan) = work::in_turn(provisioner, room, &start, planned).await?;
     plan.placed.copies |= link.migration.copies_disks;

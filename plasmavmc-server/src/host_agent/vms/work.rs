@@ -127,6 +127,7 @@ pub async fn start(
 ) -> Result<Machine, Failed> {
     let started = async {
         let is_replicated = keepers.before_start(&start).await?;
+        let _turn = provisioner.turns.take(start.id).await;
         let (_room, mut plan) = in_turn(&provisioner, &room, &start, provisioner.plan(&start)).await?;
         plan.placed.copies |= is_replicated;
         let launched = failpoint::LAUNCH.around(launch(&provisioner.kvm, plan)).await;

@@ -7,6 +7,7 @@ use plasmavmc_core::stored::{Format, KeptDisks, PlacementMode, Recovery};
 use plasmavmc_types::*;
 use uuid::Uuid;
 
+mod points;
 mod random;
 
 pub use random::*;
@@ -470,6 +471,7 @@ pub fn one_of_each() -> Vec<Entry> {
         Entry::Status(vm, status()),
         Entry::Copies(vm, copies()),
         Entry::Migration(vm, migration()),
+        Entry::Points(vm, points::of_vm()),
         Entry::PoolStamps(host, [(PoolName::new("default").unwrap(), 17)].into()),
         Entry::Name(VmName::new("web-1").unwrap(), vm),
         Entry::Number(VmNumber::new(101).unwrap(), vm),
@@ -489,6 +491,8 @@ pub fn one_of_each() -> Vec<Entry> {
         environment().into(),
         Entry::Login(TokenId::new("l-2").unwrap(), login()),
         Entry::Alerts(super::TheCluster, alerts()),
+        Entry::BackupTarget(points::name("nas"), points::target()),
+        Entry::BackupPlan(points::name("nightly"), points::plan()),
     ]
 }
 

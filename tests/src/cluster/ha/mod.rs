@@ -5,6 +5,7 @@
 
 pub mod failover;
 pub mod guests;
+pub mod layers;
 mod ledger;
 pub mod migration;
 pub mod replicas;

@@ -4,11 +4,12 @@ import { lines, parseSize } from '../../format';
 export const NAME_RULE = 'Small letters, digits and hyphens, beginning with a letter.';
 export const LABELS_HINT = 'One on each line, such as env=prod.';
 
+export const wrongName = (text: string) => !/^[a-z][a-z0-9-]{0,62}$/.test(text) && NAME_RULE;
 export const wrongSize = (text: string) => !parseSize(text) && 'Type a size with its unit, such as 512M or 20G.';
 
 export function mistakesIn({ name, vcpus, memory, labels }: Record<'name' | 'vcpus' | 'memory' | 'labels', string>) {
   return {
-    name: !/^[a-z][a-z0-9-]{0,62}$/.test(name) && NAME_RULE,
+    name: wrongName(name),
     vcpus: !/^[1-9]\d{0,2}$/.test(vcpus.trim()) && 'Type a number from 1 to 255.',
     memory: wrongSize(memory),
     labels: lines(labels).some((line) => !/^[^=]+=./.test(line)) && 'Each line needs a name, = and a value.',

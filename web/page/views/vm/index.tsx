@@ -11,9 +11,11 @@ import { isOperator } from '../../session';
 import { Activity } from '../activity';
 import { Events } from '../log';
 import { VmActions } from './actions';
+import { Backups } from './backups';
 import { Charts } from './charts';
 import { Console } from './console';
 import { Edit } from './edit';
+import { Snapshots } from './snapshots';
 
 export function VmView() {
   const [, id = '', asked = ''] = route.value;
@@ -35,6 +37,8 @@ export function VmView() {
     serial: mayUse && 'Console',
     screen: mayUse && 'Screen',
     edit: mayUse && 'Edit',
+    snapshots: 'Snapshots',
+    backups: 'Backups',
     why: 'Why here',
     events: 'Events',
   };
@@ -63,6 +67,8 @@ export function VmView() {
       {tab === '' && <Summary vm={vm} />}
       {(tab === 'serial' || tab === 'screen') && <Console key={tab} kind={tab} vm={vm} />}
       {tab === 'edit' && <Edit vm={vm} />}
+      {tab === 'snapshots' && <Snapshots vm={vm} />}
+      {tab === 'backups' && <Backups vm={vm} />}
       {tab === 'why' && <Why vm={vm} />}
       {tab === 'events' && <Events vm={vm.id} />}
     </>

@@ -3,7 +3,7 @@
 //! The micro guest (`journal`) writes numbered records, flushes each, and then says so on its console. The [`Journal`]
 //! reads the console. Whatever it has read must be on every copy that counts, and the next boot must find it.
 
-mod faults;
+pub(super) mod faults;
 mod journal;
 pub mod torture;
 

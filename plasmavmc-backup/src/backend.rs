@@ -1,0 +1,343 @@
+//! The place of a repository, and a watch over every access to it.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{BufRead, BufReader, Write};
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use plasmavmc_types::Repository;
+use rustic_backend::LocalBackend;
+use rustic_core::{BytesList, FileType, Id, ReadBackend, RusticResult, WriteBackend};
+use tempfile::NamedTempFile;
+
+use crate::BackupError;
+use crate::error::{PATIENCE, failure, text_of};
+use crate::rest::Rest;
+
+/// What has happened at the target.
+#[derive(Debug, Default)]
+pub struct Watch {
+    /// When the accesses began that have not ended.
+    begun: Mutex<Vec<Instant>>,
+    /// rustic skips a file that it cannot save, and goes on.
+    failed_write: Mutex<Option<String>>,
+    /// Whether any access has failed. Then an error says nothing about the repository itself.
+    failed: Mutex<Option<String>>,
+}
+
+impl Watch {
+    /// Why it is of no use to go on.
+    pub fn problem(&self) -> Option<BackupError> {
+        let hangs = self
+            .begun
+            .lock()
+            .first()
+            .is_some_and(|begun| begun.elapsed() > PATIENCE);
+        let failed = self.failed_write.lock().clone().map(BackupError::Target);
+        failed.or(hangs.then_some(BackupError::Hangs(PATIENCE.as_secs())))
+    }
+
+    /// Blames the target for an error that has followed from one of its own.
+    pub fn explain(&self, error: BackupError) -> BackupError {
+        match (error, self.failed.lock().clone()) {
+            (BackupError::Damaged(_), Some(failed)) => BackupError::Target(failed),
+            (error, _) => error,
+        }
+    }
+
+    pub fn time<T>(&self, access: impl FnOnce() -> T) -> T {
+        let now = Instant::now();
+        self.begun.lock().push(now);
+        let done = access();
+        let mut begun = self.begun.lock();
+        if let Some(own) = begun.iter().position(|begun| *begun == now) {
+            begun.remove(own);
+        }
+        done
+    }
+
+    fn over<T>(&self, access: impl FnOnce() -> RusticResult<T>) -> RusticResult<T> {
+        self.time(access)
+            .inspect_err(|error| *self.failed.lock() = Some(text_of(error)))
+    }
+}
+
+pub struct Backend {
+    inner: Box<dyn WriteBackend>,
+    directory: Option<PathBuf>,
+    watch: Arc<Watch>,
+    /// A snapshot that was not written yet: see [`Self::commit`].
+    held: Mutex<Option<(Id, BytesList)>>,
+    _rclone: Option<Rclone>,
+}
+
+impl Backend {
+    pub fn open(repository: &Repository, watch: Arc<Watch>) -> Result<Self, BackupError> {
+        let url = repository.url.as_str();
+        let (mut rclone, mut directory) = (None, None);
+        let inner: Box<dyn WriteBackend> = if url.starts_with('/') {
+            directory = Some(url.into());
+            Box::new(LocalBackend::new(url, None)?)
+        } else if let Some(url) = url.strip_prefix("rest:") {
+            Box::new(Rest::new(url)?)
+        } else {
+            let remote = Remote::of(url).ok_or_else(|| BackupError::Address(repository.shown_url()))?;
+            let (started, url) = watch.time(|| Rclone::start(remote, &repository.credentials))?;
+            rclone = Some(started);
+            Box::new(Rest::new(&url)?)
+        };
+        Ok(Self {
+            inner,
+            directory,
+            watch,
+            held: Mutex::default(),
+            _rclone: rclone,
+        })
+    }
+
+    /// Writes the snapshot that rustic has made. Only then does the backup exist.
+    pub fn commit(&self) -> Result<(), BackupError> {
+        let held = self.held.lock().take();
+        let (id, content) = held.ok_or_else(|| BackupError::Worker("there is no snapshot".to_owned()))?;
+        // A directory that was unmounted meanwhile takes files all the same.
+        if self.list(FileType::Config)?.is_empty() {
+            return Err(BackupError::NoRepository(self.location()));
+        }
+        self.watch.problem().map_or(Ok(()), Err)?;
+        Ok(self.write(FileType::Snapshot, &id, content)?)
+    }
+
+    fn write(&self, kind: FileType, id: &Id, content: BytesList) -> RusticResult<()> {
+        let written = self.watch.over(|| {
+            self.inner.write_bytes(kind, id, false, content)?;
+            let Some(root) = &self.directory else { return Ok(()) };
+            // rustic syncs the file, but not its name.
+            let directory = match kind {
+                FileType::Config => root.clone(),
+                FileType::Pack => root.join(kind.dirname()).join(&id.to_hex().as_str()[..2]),
+                _ => root.join(kind.dirname()),
+            };
+            let synced = File::open(directory).and_then(|directory| directory.sync_all());
+            synced.map_err(|error| failure(error.to_string()))
+        });
+        written.inspect_err(|error| *self.watch.failed_write.lock() = Some(text_of(error)))
+    }
+}
+
+impl ReadBackend for Backend {
+    fn location(&self) -> String {
+        self.inner.location()
+    }
+
+    fn list_with_size(&self, kind: FileType) -> RusticResult<Vec<(Id, u32)>> {
+        self.watch.over(|| self.inner.list_with_size(kind))
+    }
+
+    fn list(&self, kind: FileType) -> RusticResult<Vec<Id>> {
+        self.watch.over(|| self.inner.list(kind))
+    }
+
+    fn read_full(&self, kind: FileType, id: &Id) -> RusticResult<Bytes> {
+        self.watch.over(|| self.inner.read_full(kind, id))
+    }
+
+    fn read_partial(&self, kind: FileType, id: &Id, cacheable: bool, offset: u32, length: u32) -> RusticResult<Bytes> {
+        self.watch
+            .over(|| self.inner.read_partial(kind, id, cacheable, offset, length))
+    }
+
+    fn warmup_path(&self, kind: FileType, id: &Id) -> String {
+        self.inner.warmup_path(kind, id)
+    }
+}
+
+impl WriteBackend for Backend {
+    fn create(&self) -> RusticResult<()> {
+        self.watch.over(|| self.inner.create())
+    }
+
+    fn write_bytes(&self, kind: FileType, id: &Id, _: bool, content: BytesList) -> RusticResult<()> {
+        match kind {
+            FileType::Snapshot => *self.held.lock() = Some((*id, content)),
+            _ => self.write(kind, id, content)?,
+        }
+        Ok(())
+    }
+
+    fn remove(&self, kind: FileType, id: &Id, cacheable: bool) -> RusticResult<()> {
+        self.watch.over(|| self.inner.remove(kind, id, cacheable))
+    }
+}
+
+/// A place that rclone reaches: its settings, and the path there.
+#[derive(Debug, PartialEq, Eq)]
+struct Remote {
+    settings: Vec<(&'static str, String)>,
+    path: String,
+}
+
+impl Remote {
+    /// Reads the addresses that restic has for S3 and SFTP.
+    fn of(url: &str) -> Option<Self> {
+        if let Some(rest) = url.strip_prefix("s3:") {
+            let (scheme, rest) = rest.split_once("://").unwrap_or(("https", rest));
+            let (host, path) = rest.split_once('/')?;
+            let provider = if host.ends_with(".amazonaws.com") {
+                "AWS"
+            } else {
+                "Other"
+            };
+            let endpoint = format!("{scheme}://{host}");
+            let settings = vec![
+                ("TYPE", "s3".into()),
+                ("PROVIDER", provider.into()),
+                ("ENDPOINT", endpoint),
+            ];
+            return Some(Self {
+                settings,
+                path: path.to_owned(),
+            });
+        }
+        let (server, path) = match url.strip_prefix("sftp://") {
+            Some(rest) => rest.split_once('/')?,
+            None => url.strip_prefix("sftp:")?.split_once(':')?,
+        };
+        let (user, server) = server.split_once('@')?;
+        let (host, port) = server.split_once(':').unwrap_or((server, "22"));
+        let settings = [
+            ("TYPE", "sftp"),
+            ("USER", user),
+            ("HOST", host),
+            ("PORT", port),
+            ("DISABLE_HASHCHECK", "true"),
+        ];
+        Some(Self {
+            settings: settings.map(|(name, value)| (name, value.to_owned())).into(),
+            path: path.to_owned(),
+        })
+    }
+}
+
+/// rclone as a REST server for this process, as restic itself uses it.
+struct Rclone {
+    child: Child,
+    _known_hosts: NamedTempFile,
+}
+
+impl Rclone {
+    /// Also returns its address.
+    fn start(remote: Remote, credentials: &BTreeMap<String, String>) -> Result<(Self, String), BackupError> {
+        let mut known_hosts = NamedTempFile::new()?;
+        let given = |name: &str| credentials.get(name).cloned().unwrap_or_default();
+        known_hosts.write_all(given("known_hosts").as_bytes())?;
+        let mut settings = remote.settings;
+        settings.extend([
+            ("ACCESS_KEY_ID", given("access_key_id")),
+            ("SECRET_ACCESS_KEY", given("secret_access_key")),
+            ("REGION", given("region")),
+            ("KEY_PEM", given("ssh_key").replace('\n', "\\n")),
+            ("KNOWN_HOSTS_FILE", known_hosts.path().display().to_string()),
+        ]);
+        let password = Id::random().to_hex().to_string();
+        let mut command = Command::new("setpriv");
+        command.args([
+            "--pdeathsig=KILL",
+            "rclone",
+            "serve",
+            "restic",
+            "--config=/dev/null",
+            "--addr=127.0.0.1:0",
+        ]);
+        command.arg(format!("target:{}", remote.path));
+        command
+            .env_clear()
+            .envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+        command.envs(
+            settings
+                .into_iter()
+                .map(|(name, value)| (format!("RCLONE_CONFIG_TARGET_{name}"), value)),
+        );
+        command.envs([("RCLONE_USER", "plasmavmc"), ("RCLONE_PASS", &password)]);
+        let mut child = command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped())
+            .spawn()?;
+        let mut lines = child
+            .stderr
+            .take()
+            .into_iter()
+            .flat_map(|said| BufReader::new(said).lines().map_while(Result::ok));
+        let rclone = Self {
+            child,
+            _known_hosts: known_hosts,
+        };
+        let mut said = String::new();
+        for line in lines.by_ref() {
+            if let Some((_, port)) = line
+                .split_once("REST API on ")
+                .and_then(|(_, url)| url.rsplit_once(':'))
+            {
+                let url = format!(
+                    "http://plasmavmc:{password}@127.0.0.1:{}/",
+                    port.trim_end_matches(['/', ']'])
+                );
+                // What it says from now on goes to the server's log.
+                std::thread::Builder::new().spawn(move || lines.for_each(|line| eprintln!("rclone: {line}")))?;
+                return Ok((rclone, url));
+            }
+            said = line;
+        }
+        Err(BackupError::Target(match said.starts_with("setpriv") {
+            true => "S3 and SFTP need rclone on every host: apt install rclone".to_owned(),
+            false => said,
+        }))
+    }
+}
+
+impl Drop for Rclone {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_are_read_as_restic_writes_them() {
+        let check = |url, expected: &str| {
+            let told = Remote::of(url).map(|remote| {
+                let values: Vec<String> = remote.settings.into_iter().map(|(_, value)| value).collect();
+                format!("{} {}", values.join(" "), remote.path)
+            });
+            assert_eq!(told.unwrap_or_default(), expected, "{url}");
+        };
+        check("s3:s3.amazonaws.com/bucket", "s3 AWS https://s3.amazonaws.com bucket");
+        check("s3:http://nas:9000/bucket/vms", "s3 Other http://nas:9000 bucket/vms");
+        check("sftp:me@nas:/srv/vms", "sftp me nas 22 true /srv/vms");
+        check("sftp://me@nas:2222//srv/vms", "sftp me nas 2222 true /srv/vms");
+        check("sftp:nas:vms", "");
+        check("backups", "");
+    }
+
+    #[test]
+    fn an_access_that_does_not_end_is_noticed() {
+        let watch = Watch::default();
+        watch.time(|| assert_eq!(watch.problem(), None));
+        // A machine that has only just booted has no such instant.
+        let Some(long_ago) = Instant::now().checked_sub(PATIENCE * 2) else {
+            return;
+        };
+        watch.begun.lock().push(long_ago);
+        watch.time(|| ());
+        assert_eq!(watch.problem(), Some(BackupError::Hangs(PATIENCE.as_secs())));
+    }
+}

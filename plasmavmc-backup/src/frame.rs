@@ -1,0 +1,139 @@
+//! What the server and its worker say to each other. A frame is one line of JSON, followed by as many bytes as it says.
+
+use std::collections::BTreeMap;
+use std::io::{self, BufRead, Write};
+
+use plasmavmc_types::{Keep, Repository, ShortName, VmId};
+use serde::{Deserialize, Serialize};
+
+use crate::BackupError;
+
+/// No file or block is larger.
+const MAX_DATA_BYTES: usize = 256 << 20;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Request {
+    /// Creates the repository if there is none, and otherwise checks the key.
+    Create,
+    /// Answered with [`Frame::Backups`], oldest first.
+    List,
+    /// Answered with [`Frame::Backups`], [`Frame::Sizes`] and the files; then, if wanted, with the disks.
+    Read {
+        id: String,
+        with_disks: bool,
+    },
+    /// Answered with the [`Frame::Sizes`] of the parent. Then the worker takes files, disks and [`Frame::Done`], and
+    /// answers with [`Frame::Saved`].
+    Write(NewBackup),
+    Delete {
+        id: String,
+    },
+    /// Deletes the backups of a VM that a plan has made and no longer keeps.
+    Expire {
+        vm: VmId,
+        plan: ShortName,
+        keep: Keep,
+    },
+    Prune,
+    Check {
+        reads_data: bool,
+    },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewBackup {
+    pub vm: VmId,
+    pub name: String,
+    pub plan: Option<ShortName>,
+    pub consistency: String,
+    /// When the disks were sealed.
+    pub created_at_ms: u64,
+    pub sizes: BTreeMap<String, u64>,
+    /// The backup from which blocks that have not changed are taken.
+    pub parent: Option<String>,
+}
+
+/// A backup in a repository.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Backup {
+    pub id: String,
+    pub vm: VmId,
+    pub name: String,
+    pub plan: String,
+    pub consistency: String,
+    pub created_at_ms: u64,
+    /// Of all blocks that are not empty.
+    pub data_bytes: u64,
+    /// What it has added to the repository.
+    pub added_bytes: u64,
+}
+
+/// All of a backup but the content of its disks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Saved {
+    pub backup: Backup,
+    pub sizes: BTreeMap<String, u64>,
+    pub files: BTreeMap<String, Vec<u8>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Frame {
+    Request(Repository, Request),
+    /// The worker is busy, and its target answers.
+    Alive,
+    Backups(Vec<Backup>),
+    /// Of the disks, by name.
+    Sizes(BTreeMap<String, u64>),
+    /// With its content. Files come in the order of their names, and so do disks.
+    File(String),
+    /// Its blocks follow in ascending order. If it is incremental, the others are as in the parent; otherwise zeros.
+    Disk {
+        name: String,
+        is_incremental: bool,
+    },
+    /// With its content; without, it is all zeros.
+    Block(u64),
+    Saved(Backup),
+    Done,
+    Failed(BackupError),
+}
+
+impl Frame {
+    pub(crate) fn line(&self, data: &[u8]) -> io::Result<Vec<u8>> {
+        let mut line = serde_json::to_vec(&(self, data.len()))?;
+        line.push(b'\n');
+        Ok(line)
+    }
+
+    /// The frame in a line, and room for its data.
+    pub(crate) fn of_line(line: &str) -> io::Result<(Self, Vec<u8>)> {
+        if line.is_empty() {
+            return Err(io::Error::other("it has ended"));
+        }
+        let (frame, length): (Self, usize) = serde_json::from_str(line)?;
+        match length <= MAX_DATA_BYTES {
+            true => Ok((frame, vec![0; length])),
+            false => Err(io::Error::other("a frame is too large")),
+        }
+    }
+
+    pub(crate) fn read(input: &mut dyn BufRead) -> io::Result<(Self, Vec<u8>)> {
+        let mut line = String::new();
+        input.read_line(&mut line)?;
+        let (frame, mut data) = Self::of_line(&line)?;
+        input.read_exact(&mut data)?;
+        Ok((frame, data))
+    }
+
+    /// Writes it to standard output.
+    pub(crate) fn send(&self, data: &[u8]) -> io::Result<()> {
+        let mut output = io::stdout().lock();
+        output.write_all(&self.line(data)?)?;
+        output.write_all(data)?;
+        output.flush()
+    }
+
+    pub(crate) fn unexpected(&self) -> BackupError {
+        BackupError::Worker(format!("{self:?} was not expected"))
+    }
+}

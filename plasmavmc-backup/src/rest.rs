@@ -1,0 +1,156 @@
+//! A repository on a server that speaks restic's REST protocol, version 2.
+
+use std::time::Duration;
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use http::{Method, Request, StatusCode, header};
+use rustic_core::{BytesList, FileType, Id, ReadBackend, RusticResult, WriteBackend};
+use serde::Deserialize;
+use ureq::Agent;
+
+use crate::BackupError;
+use crate::error::{PATIENCE, failure};
+
+const VERSION_2: &str = "application/vnd.x.restic.rest.v2";
+/// A server may close a connection that was idle, or restart.
+const PAUSES: [Duration; 3] = [Duration::ZERO, Duration::from_secs(1), Duration::from_secs(3)];
+
+pub struct Rest {
+    agent: Agent,
+    /// Without the login, and with a slash at the end.
+    url: String,
+    login: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct Listed {
+    name: String,
+    size: u32,
+}
+
+impl Rest {
+    pub fn new(url: &str) -> Result<Self, BackupError> {
+        let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
+        let (login, place) = rest
+            .rsplit_once('@')
+            .map_or((None, rest), |(login, place)| (Some(login), place));
+        let url = format!("{scheme}://{}/", place.trim_end_matches('/'));
+        let agent = plasmavmc_storage::fetch::agent(&url, PATIENCE);
+        Ok(Self {
+            agent: agent.map_err(|_| BackupError::Address(format!("rest:{url}")))?,
+            url,
+            login: login.map(|login| format!("Basic {}", BASE64_STANDARD.encode(login))),
+        })
+    }
+
+    /// The body of the answer. `None`: there is no such file.
+    fn ask(&self, method: &Method, path: &str, range: Option<&str>, body: &[u8]) -> RusticResult<Option<Vec<u8>>> {
+        let once = || {
+            let mut request = Request::builder().method(method).uri(format!("{}{path}", self.url));
+            let headers = [
+                (header::ACCEPT, Some(VERSION_2)),
+                (header::AUTHORIZATION, self.login.as_deref()),
+                (header::RANGE, range),
+            ];
+            for (name, value) in headers.into_iter().filter_map(|(name, value)| Some((name, value?))) {
+                request = request.header(name, value);
+            }
+            let mut answer = match *method == Method::POST {
+                true => self.agent.run(request.body(body)?)?,
+                false => self.agent.run(request.body(())?)?,
+            };
+            let body = answer.body_mut().with_config().limit(u32::MAX.into()).read_to_vec()?;
+            Ok::<_, ureq::Error>((answer.status(), body))
+        };
+        let mut pauses = PAUSES.into_iter();
+        loop {
+            let (problem, may_pass) = match once() {
+                Ok((status, body)) if status.is_success() => return Ok(Some(body)),
+                Ok((StatusCode::NOT_FOUND, _)) => return Ok(None),
+                Ok((StatusCode::FORBIDDEN, _)) if *method == Method::DELETE => ("it is append-only".to_owned(), false),
+                Ok((status, _)) => (status.to_string(), status.is_server_error()),
+                Err(error) => (error.to_string(), true),
+            };
+            match pauses.next().filter(|_| may_pass) {
+                Some(pause) => std::thread::park_timeout(pause),
+                None => return Err(failure(format!("{method} {}{path}: {problem}", self.url))),
+            }
+        }
+    }
+
+    fn with_file(
+        &self,
+        method: &Method,
+        (kind, id): (FileType, &Id),
+        range: Option<&str>,
+        body: &[u8],
+    ) -> RusticResult<Bytes> {
+        let path = self.warmup_path(kind, id);
+        let found = self.ask(method, &path, range, body)?;
+        Ok(found
+            .ok_or_else(|| failure(format!("{}{path} is missing", self.url)))?
+            .into())
+    }
+}
+
+impl ReadBackend for Rest {
+    fn location(&self) -> String {
+        self.url.clone()
+    }
+
+    fn list_with_size(&self, kind: FileType) -> RusticResult<Vec<(Id, u32)>> {
+        if kind == FileType::Config {
+            let found = self.ask(&Method::GET, kind.dirname(), None, &[])?;
+            return Ok(found
+                .map(|config| (Id::default(), config.len() as u32))
+                .into_iter()
+                .collect());
+        }
+        let Some(listed) = self.ask(&Method::GET, &format!("{}/", kind.dirname()), None, &[])? else {
+            return Ok(Vec::new());
+        };
+        let listed: Option<Vec<Listed>> = serde_json::from_slice(&listed)
+            .map_err(|error| failure(format!("{} is no REST server of restic's: {error}", self.url)))?;
+        let files = listed.into_iter().flatten();
+        Ok(files
+            .filter_map(|file| Some((file.name.parse().ok()?, file.size)))
+            .collect())
+    }
+
+    fn read_full(&self, kind: FileType, id: &Id) -> RusticResult<Bytes> {
+        self.with_file(&Method::GET, (kind, id), None, &[])
+    }
+
+    fn read_partial(&self, kind: FileType, id: &Id, _: bool, offset: u32, length: u32) -> RusticResult<Bytes> {
+        let range = format!(
+            "bytes={offset}-{}",
+            (u64::from(offset) + u64::from(length)).saturating_sub(1)
+        );
+        self.with_file(&Method::GET, (kind, id), Some(&range), &[])
+    }
+
+    fn warmup_path(&self, kind: FileType, id: &Id) -> String {
+        match kind {
+            FileType::Config => kind.dirname().to_owned(),
+            _ => format!("{}/{}", kind.dirname(), id.to_hex().as_str()),
+        }
+    }
+}
+
+impl WriteBackend for Rest {
+    fn create(&self) -> RusticResult<()> {
+        self.ask(&Method::POST, "?create=true", None, &[]).map(drop)
+    }
+
+    fn write_bytes(&self, kind: FileType, id: &Id, _: bool, content: BytesList) -> RusticResult<()> {
+        let body = content.slice().concat();
+        self.with_file(&Method::POST, (kind, id), None, &body).map(drop)
+    }
+
+    fn remove(&self, kind: FileType, id: &Id, _: bool) -> RusticResult<()> {
+        self.ask(&Method::DELETE, &self.warmup_path(kind, id), None, &[])
+            .map(drop)
+    }
+}

@@ -1,0 +1,155 @@
+//! The server's side of the process that works on a repository.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::process::Stdio;
+use std::time::Duration;
+
+use plasmavmc_types::Repository;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::time::timeout;
+
+use crate::{Backup, BackupError, Frame, Request, Saved};
+
+/// A worker says every few seconds that it is alive, but it gets the processor only after the guests.
+const SILENT: Duration = Duration::from_secs(120);
+
+/// One request to a repository. Dropping it kills the process, which does the repository no harm.
+#[derive(Debug)]
+pub struct Worker {
+    _child: Child,
+    input: ChildStdin,
+    output: BufReader<ChildStdout>,
+}
+
+impl Worker {
+    /// `command` is a program with arguments that calls [`crate::serve`].
+    pub async fn start(command: &[&str], repository: &Repository, request: Request) -> Result<Self, BackupError> {
+        let mut child = Command::new("nice")
+            // If memory runs out, the kernel ends this program first, and no VM.
+            .args([
+                "-n",
+                "10",
+                "choom",
+                "-n",
+                "1000",
+                "--",
+                "setpriv",
+                "--pdeathsig=KILL",
+                "--",
+            ])
+            .args(command)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()?;
+        let pipes = child.stdin.take().zip(child.stdout.take());
+        let (input, output) = pipes.ok_or(io::Error::from(io::ErrorKind::BrokenPipe))?;
+        let mut worker = Self {
+            _child: child,
+            input,
+            output: BufReader::new(output),
+        };
+        worker.send(&Frame::Request(repository.clone(), request), &[]).await?;
+        Ok(worker)
+    }
+
+    /// Waits while the worker is behind. If its target hangs, it ends, and this returns why.
+    pub async fn send(&mut self, frame: &Frame, data: &[u8]) -> Result<(), BackupError> {
+        let written = async {
+            self.input.write_all(&frame.line(data)?).await?;
+            self.input.write_all(data).await
+        };
+        tokio::pin!(written);
+        loop {
+            // Unlike a whole frame, a look at the buffer can be cancelled.
+            tokio::select! {
+                biased;
+                written = &mut written => if written.is_ok() { return Ok(()) } else { break },
+                filled = timeout(SILENT, self.output.fill_buf()) => drop(filled.map_err(|_| silent())??),
+            }
+            if let (other, _) = read(&mut self.output).await?
+                && other != Frame::Alive
+            {
+                return Err(other.unexpected());
+            }
+        }
+        Err(receive(&mut self.output).await?.0.unexpected())
+    }
+
+    pub async fn receive(&mut self) -> Result<(Frame, Vec<u8>), BackupError> {
+        receive(&mut self.output).await
+    }
+
+    /// Waits for the end of a request without an answer.
+    pub async fn done(mut self) -> Result<(), BackupError> {
+        match self.receive().await?.0 {
+            Frame::Done => Ok(()),
+            other => Err(other.unexpected()),
+        }
+    }
+
+    pub async fn backups(&mut self) -> Result<Vec<Backup>, BackupError> {
+        match self.receive().await?.0 {
+            Frame::Backups(backups) => Ok(backups),
+            other => Err(other.unexpected()),
+        }
+    }
+
+    pub async fn sizes(&mut self) -> Result<BTreeMap<String, u64>, BackupError> {
+        match self.receive().await?.0 {
+            Frame::Sizes(sizes) => Ok(sizes),
+            other => Err(other.unexpected()),
+        }
+    }
+
+    /// The first part of the answer to [`Request::Read`].
+    pub async fn saved(&mut self) -> Result<Saved, BackupError> {
+        let backup = self.backups().await?.pop().ok_or_else(|| Frame::Done.unexpected())?;
+        let (sizes, mut files) = (self.sizes().await?, BTreeMap::new());
+        loop {
+            match self.receive().await? {
+                (Frame::File(name), data) => drop(files.insert(name, data)),
+                (Frame::Done, _) => return Ok(Saved { backup, sizes, files }),
+                (other, _) => return Err(other.unexpected()),
+            }
+        }
+    }
+
+    /// Ends a [`Request::Write`].
+    pub async fn finish(mut self) -> Result<Backup, BackupError> {
+        self.send(&Frame::Done, &[]).await?;
+        match self.receive().await?.0 {
+            Frame::Saved(backup) => Ok(backup),
+            other => Err(other.unexpected()),
+        }
+    }
+}
+
+fn silent() -> BackupError {
+    BackupError::Worker(format!("it has said nothing for {} s", SILENT.as_secs()))
+}
+
+async fn receive(output: &mut BufReader<ChildStdout>) -> Result<(Frame, Vec<u8>), BackupError> {
+    loop {
+        match read(output).await? {
+            (Frame::Alive, _) => {}
+            other => return Ok(other),
+        }
+    }
+}
+
+async fn read(output: &mut BufReader<ChildStdout>) -> Result<(Frame, Vec<u8>), BackupError> {
+    let read = async {
+        let mut line = String::new();
+        output.read_line(&mut line).await?;
+        let (frame, mut data) = Frame::of_line(&line)?;
+        output.read_exact(&mut data).await?;
+        io::Result::Ok((frame, data))
+    };
+    match timeout(SILENT, read).await.map_err(|_| silent())?? {
+        (Frame::Failed(error), _) => Err(error),
+        other => Ok(other),
+    }
+}

@@ -1,0 +1,203 @@
+//! Writes a backup.
+//!
+//! rustic leaves out a file that it cannot read or save, and only logs that. So its snapshot is held back until it is
+//! known to have every file.
+
+use std::collections::BTreeMap;
+use std::io::{self, Cursor};
+use std::path::PathBuf;
+use std::sync::mpsc::{IntoIter, Receiver, SyncSender, sync_channel};
+
+use jiff::tz::TimeZone;
+use jiff::{SignedDuration, Timestamp};
+use parking_lot::Mutex;
+use rustic_core::repofile::{Metadata, Node, NodeType, SnapshotFile};
+use rustic_core::{BackupOptions, ReadSource, ReadSourceEntry, RusticResult};
+
+use crate::backend::Backend;
+use crate::read::{ABOUT, DISKS, Files, Indexed, SIZES, backup_of, find};
+use crate::{Backup, BackupError, Frame, NewBackup};
+
+const README: &str = include_str!("README.txt");
+
+type Entry = RusticResult<ReadSourceEntry<Cursor<Vec<u8>>>>;
+
+/// The size and the time of each block of a disk in the parent, by its start. rustic takes a file with the same two for
+/// unchanged.
+type Blocks = BTreeMap<u64, (u64, Option<Timestamp>)>;
+
+type Sizes = BTreeMap<String, u64>;
+
+struct Source(Mutex<Option<Receiver<Entry>>>);
+
+impl ReadSource for Source {
+    type Open = Cursor<Vec<u8>>;
+    type Iter = IntoIter<Entry>;
+
+    fn size(&self) -> RusticResult<Option<u64>> {
+        Ok(None)
+    }
+
+    fn entries(&self) -> Self::Iter {
+        self.0.lock().take().unwrap_or_else(|| sync_channel(0).1).into_iter()
+    }
+}
+
+/// The disks of a backup, with their sizes. Fails unless the repository has all their data.
+fn parent(repository: &Indexed, id: &str) -> Result<(Sizes, BTreeMap<String, Blocks>), BackupError> {
+    let (snapshot, _) = find(repository, id)?;
+    let files = Files { repository, snapshot };
+    let (sizes, mut disks) = (files.sizes()?, BTreeMap::<String, Blocks>::new());
+    for name in sizes.keys() {
+        let blocks = disks.entry(name.clone()).or_default();
+        files.each_block(name, |start, block| {
+            blocks.insert(start, (block.meta.size, block.meta.mtime));
+            let mut pieces = block.content.iter().flatten();
+            Ok(pieces.try_for_each(|piece| repository.get_index_entry(piece).map(drop))?)
+        })?;
+    }
+    Ok((sizes, disks))
+}
+
+pub fn save(repository: &Indexed, backend: &Backend, new: NewBackup) -> Result<Backup, BackupError> {
+    // A parent that was deleted or is damaged is only a reason to read everything.
+    let found = new.parent.as_deref().and_then(|id| parent(repository, id).ok());
+    let mut options = BackupOptions::default();
+    options.parent_opts.force = found.is_none();
+    options
+        .parent_opts
+        .parents
+        .extend(new.parent.clone().filter(|_| found.is_some()));
+    let (sizes, parent) = found.unwrap_or_default();
+    Frame::Sizes(sizes).send(&[])?;
+    let time = Timestamp::from_millisecond(new.created_at_ms.cast_signed()).unwrap_or_default();
+    let mut snapshot = SnapshotFile {
+        time: time.to_zoned(TimeZone::system()),
+        hostname: new.name,
+        username: "plasmavmc".to_owned(),
+        ..SnapshotFile::default()
+    };
+    let tags = [format!("vm={}", new.vm), format!("consistency={}", new.consistency)];
+    let tags = tags.into_iter().chain(new.plan.map(|plan| format!("plan={plan}")));
+    tags.for_each(|tag| snapshot.tags.add(tag));
+    let (entries, taken) = sync_channel(1);
+    let feeder = Feeder {
+        entries,
+        time,
+        fed: (0, 0),
+    };
+    let feeding = std::thread::Builder::new().spawn(move || feeder.feed(&new.sizes, parent))?;
+    let snapshot = repository.archive(&options, &Source(Mutex::new(Some(taken))), snapshot, &["/".into()])?;
+    let fed = feeding
+        .join()
+        .map_err(|_| BackupError::Worker("it has crashed".to_owned()))??;
+    let saved = snapshot
+        .summary
+        .as_ref()
+        .map(|it| (it.total_files_processed, it.total_bytes_processed));
+    let backup = backup_of(&snapshot).filter(|_| saved == Some(fed));
+    let backup =
+        backup.ok_or_else(|| BackupError::Damaged(format!("of {fed:?} files and bytes, {saved:?} were saved")))?;
+    backend.commit().map(|()| backup)
+}
+
+/// Turns the frames on standard input into the files of a snapshot.
+struct Feeder {
+    entries: SyncSender<Entry>,
+    time: Timestamp,
+    /// Files and bytes.
+    fed: (u64, u64),
+}
+
+impl Feeder {
+    fn feed(
+        mut self,
+        sizes: &BTreeMap<String, u64>,
+        mut parent: BTreeMap<String, Blocks>,
+    ) -> Result<(u64, u64), BackupError> {
+        let mut input = io::stdin().lock();
+        let mut files = BTreeMap::from([
+            ("README".to_owned(), README.as_bytes().to_vec()),
+            (SIZES.to_owned(), serde_json::to_vec(sizes)?),
+        ]);
+        let mut next = Frame::read(&mut input)?;
+        while let (Frame::File(name), data) = next {
+            files.insert(name, data);
+            next = Frame::read(&mut input)?;
+        }
+        for (name, data) in files {
+            // Without a parent's time, they are always read.
+            self.add(
+                format!("/{ABOUT}/{name}"),
+                data.len() as u64,
+                Some(Timestamp::now()),
+                Some(data),
+            )?;
+        }
+        for disk in sizes.keys() {
+            let is_incremental = match &next.0 {
+                Frame::Disk { name, is_incremental } if name == disk => *is_incremental,
+                other => return Err(other.unexpected()),
+            };
+            let mut before = match parent.remove(disk) {
+                None if is_incremental => return Err(next.0.unexpected()),
+                blocks => blocks.unwrap_or_default(),
+            };
+            loop {
+                next = Frame::read(&mut input)?;
+                let start = if let Frame::Block(start) = next.0 {
+                    start
+                } else {
+                    u64::MAX
+                };
+                let later = before.split_off(&start);
+                for (start, (size, time)) in std::mem::replace(&mut before, later)
+                    .into_iter()
+                    .filter(|_| is_incremental)
+                {
+                    self.add(block_path(disk, start), size, time, None)?;
+                }
+                if start == u64::MAX {
+                    break;
+                }
+                // Whatever the clock says, a block that is sent must not look unchanged.
+                let is_same_time = before.remove(&start).is_some_and(|(_, time)| time == Some(self.time));
+                let time = self.time + SignedDuration::from_secs(is_same_time.into());
+                let data = std::mem::take(&mut next.1);
+                if !data.is_empty() {
+                    self.add(block_path(disk, start), data.len() as u64, Some(time), Some(data))?;
+                }
+            }
+        }
+        match next.0 {
+            Frame::Done => Ok(self.fed),
+            other => Err(other.unexpected()),
+        }
+    }
+
+    fn add(
+        &mut self,
+        path: String,
+        size: u64,
+        mtime: Option<Timestamp>,
+        data: Option<Vec<u8>>,
+    ) -> Result<(), BackupError> {
+        let (path, mode) = (PathBuf::from(path), Some(0o600));
+        let metadata = Metadata {
+            mode,
+            mtime,
+            size,
+            ..Metadata::default()
+        };
+        let node = Node::new_node(path.file_name().unwrap_or_default(), NodeType::File, metadata);
+        self.fed = (self.fed.0 + 1, self.fed.1 + size);
+        let open = data.map(Cursor::new);
+        let sent = self.entries.send(Ok(ReadSourceEntry { path, node, open }));
+        sent.map_err(|_| BackupError::Worker("the repository takes no more".to_owned()))
+    }
+}
+
+/// A directory for each GiB, so that the lists of those that have not changed are shared, too.
+fn block_path(disk: &str, start: u64) -> String {
+    format!("/{DISKS}/{disk}/{:06}/{:09}", start >> 30, start >> 20)
+}

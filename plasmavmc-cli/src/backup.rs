@@ -1,0 +1,351 @@
+//! `plasmavmc backup`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use plasmavmc_proto::api::{
+    AddBackupTargetRequest, AddBackupTargetResponse, BackupPlan, BackupState, CheckBackupTargetRequest,
+    ConfirmBackupKeyRequest, CreateBackupRequest, DeleteBackupPlanRequest, DeleteBackupRequest,
+    GetBackupSettingsRequest, ListBackupStatesRequest, ListBackupsRequest, Operation, RemoveBackupTargetRequest,
+    RestoreBackupRequest, RestoreSettingsRequest, TestBackupRequest, VmBackup,
+};
+
+use crate::args::{AccessArgs, BackupCommand, PlanArgs, PlanCommand, RestoreArgs, TargetCommand, WaitArgs};
+use crate::context::Context;
+use crate::failure::{Exit, Failure, subject_of};
+use crate::show::{age, backups_table, now_ms, plans_table, short_id, states_table, targets_table};
+use crate::vm::{confirm, current, read_text};
+use crate::{password, progress};
+
+/// The name of the target of a cluster that is restored, unless another one is given.
+const USUAL_TARGET: &str = "backups";
+
+pub async fn run(context: &Context, command: BackupCommand) -> Result<(), Failure> {
+    let (client, screen) = (&context.client, &context.screen);
+    match command {
+        BackupCommand::Target(command) => target(context, command).await,
+        BackupCommand::Plan(command) => plan(context, command).await,
+        BackupCommand::Status => {
+            let states = states(context).await?;
+            screen.list(&states, || states_table(&states, screen.colours, now_ms()))
+        }
+        BackupCommand::Create { vms, all, target, wait } => create(context, vms, all, &target.target, wait).await,
+        BackupCommand::List { vm, target } => {
+            let backups = list(context, vm.unwrap_or_default(), target.target).await?;
+            screen.list(&backups, || backups_table(&backups, screen.colours, now_ms()))
+        }
+        BackupCommand::Test { vm, target, wait } => {
+            let request = TestBackupRequest {
+                id: vm.clone(),
+                target: target.target,
+                request_id: context.request_id(),
+            };
+            finish(
+                context,
+                client.ask(&format!("test the backup of vm {vm}"), request).await?,
+                wait,
+            )
+            .await
+        }
+        BackupCommand::Restore(args) => restore(context, args).await,
+        BackupCommand::RestoreCluster {
+            from,
+            target,
+            access,
+            no_start,
+        } => {
+            let name = target
+                .or(from.as_ref().map(|_| USUAL_TARGET.to_owned()))
+                .unwrap_or_default();
+            if let Some(url) = from {
+                add_target(context, name.clone(), url, access).await?;
+            }
+            restore_cluster(context, name, !no_start).await
+        }
+        BackupCommand::Delete { backup, target, yes } => {
+            if !yes {
+                confirm(&format!("Delete backup {backup} for good?"))?;
+            }
+            let request = DeleteBackupRequest {
+                id: backup.clone(),
+                target: target.target,
+            };
+            client.ask_patiently("delete the backup", request).await?;
+            screen.note(&format!("backup {backup} is deleted"));
+            Ok(())
+        }
+    }
+}
+
+async fn finish(context: &Context, operation: Operation, wait: WaitArgs) -> Result<(), Failure> {
+    progress::finish(context, operation, wait, |ended| {
+        format!("{}: {}", subject_of(ended), ended.step)
+    })
+    .await
+}
+
+async fn states(context: &Context) -> Result<Vec<BackupState>, Failure> {
+    let request = ListBackupStatesRequest::default();
+    Ok(context.client.ask("look at the backups", request).await?.states)
+}
+
+async fn list(context: &Context, id: String, target: String) -> Result<Vec<VmBackup>, Failure> {
+    let request = ListBackupsRequest { id, target };
+    Ok(context.client.ask_patiently("list the backups", request).await?.backups)
+}
+
+/// Goes on after a failure, and fails at the end. A single failure is returned as it is.
+async fn each<T>(
+    context: &Context,
+    items: Vec<(String, T)>,
+    work: impl AsyncFn(&str, T) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let (is_single, mut failed) = (items.len() == 1, Vec::new());
+    for (vm, item) in items {
+        match work(&vm, item).await {
+            Ok(()) => {}
+            Err(failure) if is_single || failure.exit() == Exit::Interrupted => return Err(failure),
+            Err(failure) => {
+                context.screen.failure(&failure);
+                failed.push(vm);
+            }
+        }
+    }
+    let Some(vm) = failed.first().cloned() else {
+        return Ok(());
+    };
+    let (what, exit) = (format!("it has failed for {}", failed.join(", ")), Exit::Failed);
+    Err(Failure::NotReached { vm, what, exit })
+}
+
+async fn create(
+    context: &Context,
+    mut vms: Vec<String>,
+    all: bool,
+    target: &str,
+    wait: WaitArgs,
+) -> Result<(), Failure> {
+    if all {
+        let names: BTreeSet<String> = states(context).await?.into_iter().map(|state| state.vm_name).collect();
+        vms.extend(names);
+    }
+    let back_up = async |vm: &str, ()| {
+        let request = CreateBackupRequest {
+            id: vm.to_owned(),
+            target: target.to_owned(),
+            request_id: context.request_id_for(vm),
+        };
+        match context.client.ask(&format!("back up vm {vm}"), request).await {
+            // It has never run.
+            Err(Failure::Answered { answer, .. }) if all && answer.reason == "NO_DISKS" => Ok(()),
+            begun => finish(context, begun?, wait).await,
+        }
+    };
+    each(context, vms.into_iter().map(|vm| (vm, ())).collect(), back_up).await
+}
+
+async fn restore(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
+    let (vm, target) = (args.vm, args.target.target);
+    let backups = list(context, vm.clone(), target.clone()).await?;
+    let existing = match current(context, "look at the VM", &vm).await {
+        Err(failure) if failure.exit() == Exit::NotFound => None,
+        found => Some(found?.id),
+    };
+    let is_meant = |backup: &&VmBackup| {
+        args.backup
+            .as_ref()
+            .is_none_or(|id| !id.is_empty() && backup.id.starts_with(id))
+    };
+    // An earlier VM may have had the same name.
+    let best = backups
+        .iter()
+        .filter(is_meant)
+        .max_by_key(|backup| existing.as_ref() == Some(&backup.vm_id));
+    let backup = best.ok_or_else(|| Failure::NotReached {
+        what: format!("there is no such backup of {vm}: 'plasmavmc backup list' shows those there are"),
+        vm: vm.clone(),
+        exit: Exit::NotFound,
+    })?;
+    let (id, age) = (short_id(&backup.id), age(now_ms(), backup.created_at_ms));
+    if existing.as_ref() == Some(&backup.vm_id) && args.new_name.is_none() && !args.yes {
+        confirm(&format!(
+            "Discard what {vm} has written in the last {age}, and its snapshots? (--as NAME would not.)"
+        ))?;
+    }
+    context
+        .screen
+        .note(&format!("backup {id} of {} is {age} old", backup.vm_name));
+    let request = RestoreBackupRequest {
+        id: backup.id.clone(),
+        target,
+        new_name: args.new_name.unwrap_or_default(),
+        host: args.host.unwrap_or_default(),
+        start: args.start,
+        request_id: context.request_id(),
+    };
+    let operation = context
+        .client
+        .ask_patiently(&format!("restore vm {vm}"), request)
+        .await?;
+    progress::finish(context, operation, args.wait, restored).await
+}
+
+fn restored(ended: &Operation) -> String {
+    format!("{} is restored: {}", ended.vm_name, ended.step)
+}
+
+async fn restore_cluster(context: &Context, target: String, starts: bool) -> Result<(), Failure> {
+    let request = RestoreSettingsRequest { name: target.clone() };
+    let answer = context.client.ask_patiently("restore the settings", request).await?;
+    answer.notes.iter().for_each(|note| context.screen.note(note));
+    let (vms, lost): (Vec<_>, Vec<_>) = answer.vms.into_iter().partition(|vm| !vm.backup.is_empty());
+    for vm in lost {
+        context.screen.note(&format!(
+            "VM {} has no backup in this target, and is not restored",
+            vm.name
+        ));
+    }
+    let restore = async |name: &str, vm: plasmavmc_proto::api::MissingVm| {
+        let request = RestoreBackupRequest {
+            id: vm.backup,
+            target: target.clone(),
+            start: starts && vm.was_on,
+            request_id: context.request_id_for(name),
+            ..RestoreBackupRequest::default()
+        };
+        let operation = context
+            .client
+            .ask_patiently(&format!("restore vm {name}"), request)
+            .await?;
+        progress::finish(context, operation, WaitArgs { no_wait: false }, restored).await
+    };
+    each(
+        context,
+        vms.into_iter().map(|vm| (vm.name.clone(), vm)).collect(),
+        restore,
+    )
+    .await?;
+    context.screen.note("the cluster has everything that is in the backups");
+    Ok(())
+}
+
+async fn add_target(
+    context: &Context,
+    name: String,
+    url: String,
+    access: AccessArgs,
+) -> Result<AddBackupTargetResponse, Failure> {
+    let read = |file: &Option<PathBuf>| file.as_deref().map(read_text).transpose();
+    let mut credentials = BTreeMap::new();
+    if url.starts_with("s3:") {
+        for (name, variable) in [
+            ("access_key_id", "AWS_ACCESS_KEY_ID"),
+            ("secret_access_key", "AWS_SECRET_ACCESS_KEY"),
+            ("region", "AWS_DEFAULT_REGION"),
+        ] {
+            credentials.extend(std::env::var(variable).map(|value| (name.to_owned(), value)));
+        }
+    } else if url.starts_with("sftp:") {
+        let (Some(key), Some(hosts)) = (read(&access.ssh_key)?, read(&access.known_hosts)?) else {
+            return Err(Failure::Usage(
+                "SFTP needs --ssh-key and --known-hosts; 'ssh-keyscan HOST' prints the second".to_owned(),
+            ));
+        };
+        credentials.extend([("ssh_key".to_owned(), key), ("known_hosts".to_owned(), hosts)]);
+    }
+    let key = read(&access.key_file)?.map(|key| key.trim().to_owned());
+    if key.as_deref() == Some("") {
+        return Err(Failure::Usage("the file of the key is empty".to_owned()));
+    }
+    let request = AddBackupTargetRequest {
+        name,
+        url,
+        key: key.unwrap_or_default(),
+        credentials,
+        is_append_only: access.append_only,
+    };
+    context.client.ask_patiently("add the backup target", request).await
+}
+
+async fn target(context: &Context, command: TargetCommand) -> Result<(), Failure> {
+    let (client, screen) = (&context.client, &context.screen);
+    match command {
+        TargetCommand::Add { name, url, access } => {
+            let added = add_target(context, name.clone(), url, access).await?;
+            if added.key.is_empty() {
+                return screen.one(&added, || format!("target {name} is open"));
+            }
+            screen.note(&format!(
+                "Target {name} is created. This is its key, which is shown only once:"
+            ));
+            screen.one(&added, || added.key.clone())?;
+            screen.note(&format!(
+                "Without it, nobody can read the backups once this cluster is lost. Keep it somewhere else, then:\n  \
+                 plasmavmc backup target confirm {name}\n  plasmavmc backup plan set nightly"
+            ));
+        }
+        TargetCommand::Confirm { name } => {
+            let key = password::read("The key, from where you keep it: ")?.trim().to_owned();
+            client
+                .ask("confirm the key", ConfirmBackupKeyRequest { name, key })
+                .await?;
+            screen.note("it is the right key");
+        }
+        TargetCommand::List => {
+            let targets = client
+                .ask("list the targets", GetBackupSettingsRequest {})
+                .await?
+                .targets;
+            screen.list(&targets, || targets_table(&targets, screen.colours))?;
+        }
+        TargetCommand::Check { name, read_data, wait } => {
+            let request = CheckBackupTargetRequest {
+                name,
+                reads_data: read_data,
+            };
+            finish(context, client.ask("check the target", request).await?, wait).await?;
+        }
+        TargetCommand::Remove { name, yes } => {
+            if !yes {
+                confirm(&format!(
+                    "Forget target {name}? Only your copy of its key opens it after that."
+                ))?;
+            }
+            client
+                .ask("remove the target", RemoveBackupTargetRequest { name })
+                .await?;
+            screen.note("the target is removed; its repository stays as it is");
+        }
+    }
+    Ok(())
+}
+
+fn plan_of(args: PlanArgs) -> BackupPlan {
+    BackupPlan {
+        name: args.name,
+        target: args.target.target,
+        vms: args.vms,
+        labels: args.labels.into_iter().collect(),
+        every_s: args.every.as_secs(),
+        at_s: args.at,
+        keep_last: args.keep_last,
+        keep_daily: args.keep_daily,
+        keep_weekly: args.keep_weekly,
+        keep_monthly: args.keep_monthly,
+        keep_yearly: args.keep_yearly,
+        test_every_s: if args.no_test { 0 } else { args.test_every.as_secs() },
+        at_once: args.at_once,
+    }
+}
+
+async fn plan(context: &Context, command: PlanCommand) -> Result<(), Failure> {
+    let client = &context.client;
+    let settings = match command {
+        PlanCommand::Set(args) => client.ask("set the plan", plan_of(args)).await?,
+        PlanCommand::List => client.ask("list the plans", GetBackupSettingsRequest {}).await?,
+        PlanCommand::Delete { name } => client.ask("delete the plan", DeleteBackupPlanRequest { name }).await?,
+    };
+    context
+        .screen
+        .list(&settings.plans, || plans_table(&settings.plans, context.screen.colours))
+}

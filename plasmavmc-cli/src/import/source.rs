@@ -1,0 +1,163 @@
+//! The Proxmox host that a VM comes from, through ssh.
+//!
+//! Must never: change anything there but the power of the VM.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::process::{Child, ChildStdout, Command};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::failure::Failure;
+use crate::vm::quoted;
+
+const READ_VOLUME: &str = include_str!("read_volume.pl");
+/// For a guest to shut down, for somebody to type a password, and for the next block.
+const PATIENCE: Duration = Duration::from_secs(600);
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+const MAX_BLOCK_BYTES: u32 = 512 * 1024;
+
+#[derive(Debug)]
+pub struct Source {
+    pub login: String,
+    pub id: u32,
+}
+
+/// A volume there, which remembers what it has sent.
+#[derive(Debug)]
+pub struct Volume {
+    name: String,
+    child: Child,
+    output: BufReader<ChildStdout>,
+}
+
+pub enum Read {
+    /// Without data, it only says how far the pass is.
+    Block {
+        offset: u64,
+        data: Vec<u8>,
+    },
+    End {
+        size_bytes: u64,
+    },
+}
+
+impl Source {
+    fn ssh(&self, command: &str) -> Command {
+        let mut ssh = Command::new("ssh");
+        ssh.args(["-o", "ServerAliveInterval=15", "--", &self.login, command]);
+        ssh.stdout(Stdio::piped()).kill_on_drop(true);
+        ssh
+    }
+
+    fn failed(&self, command: &str, why: impl ToString) -> Failure {
+        Failure::io(
+            format!("run '{command}' on {}", self.login),
+            std::io::Error::other(why.to_string()),
+        )
+    }
+
+    async fn run(&self, command: &str) -> Result<String, Failure> {
+        let ran = timeout(2 * PATIENCE, self.ssh(command).stdin(Stdio::null()).output()).await;
+        let output = ran
+            .map_err(|late| self.failed(command, late))?
+            .map_err(|error| self.failed(command, error))?;
+        match output.status.success() {
+            true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
+            false => Err(self.failed(command, String::from_utf8_lossy(&output.stderr).trim())),
+        }
+    }
+
+    pub async fn config(&self) -> Result<String, Failure> {
+        self.run(&format!("cat /etc/pve/qemu-server/{}.conf", self.id)).await
+    }
+
+    pub async fn is_stopped(&self) -> Result<bool, Failure> {
+        Ok(self.run(&format!("qm status {}", self.id)).await?.trim() == "status: stopped")
+    }
+
+    pub async fn shut_down(&self) -> Result<(), Failure> {
+        let (command, begun) = (
+            format!("qm shutdown {} --timeout {}", self.id, PATIENCE.as_secs()),
+            Instant::now(),
+        );
+        self.run(&command).await?;
+        // For a VM under its HA, Proxmox only takes the request.
+        while !self.is_stopped().await? {
+            if begun.elapsed() > PATIENCE {
+                return Err(self.failed(&command, "the VM still runs"));
+            }
+            sleep(LOOK_EVERY).await;
+        }
+        Ok(())
+    }
+
+    pub async fn start(&self) -> Result<(), Failure> {
+        self.run(&format!("qm start {}", self.id)).await.map(drop)
+    }
+
+    pub fn open(&self, volume: &str) -> Result<Volume, Failure> {
+        // Not guessed from the content, because a guest could write the header of another format into a raw disk.
+        let format = ["qcow2", "vmdk"]
+            .into_iter()
+            .find(|ending| volume.ends_with(&format!(".{ending}")));
+        let command = format!(
+            "perl -e {} -- {} {}",
+            quoted(READ_VOLUME),
+            quoted(volume),
+            format.unwrap_or("raw")
+        );
+        let mut child = self
+            .ssh(&command)
+            .stdin(Stdio::piped())
+            .spawn()
+            .map_err(|error| self.failed("perl", error))?;
+        let output = child
+            .stdout
+            .take()
+            .ok_or_else(|| self.failed("perl", "it has no output"))?;
+        Ok(Volume {
+            name: volume.to_owned(),
+            child,
+            output: BufReader::new(output),
+        })
+    }
+}
+
+impl Volume {
+    fn broke_off(&self, why: impl ToString) -> Failure {
+        Failure::io(
+            format!("read volume {}", self.name),
+            std::io::Error::other(why.to_string()),
+        )
+    }
+
+    /// In the last pass, every block has to be readable.
+    pub async fn begin_pass(&mut self, is_last: bool) -> Result<(), Failure> {
+        let line: &[u8] = if is_last { b"last\n" } else { b"first\n" };
+        let Some(input) = &mut self.child.stdin else {
+            return Ok(());
+        };
+        input.write_all(line).await.map_err(|error| self.broke_off(error))
+    }
+
+    pub async fn next(&mut self) -> Result<Read, Failure> {
+        let output = &mut self.output;
+        let read = async {
+            match (output.read_u64().await?, output.read_u32().await?) {
+                (size_bytes, u32::MAX) => Ok(Read::End { size_bytes }),
+                (offset, length @ ..=MAX_BLOCK_BYTES) => {
+                    let mut data = vec![0; length as usize];
+                    output.read_exact(&mut data).await.map(|_| Read::Block { offset, data })
+                }
+                _ => Err(std::io::Error::other(
+                    "the host prints something else; see that its shell prints nothing",
+                )),
+            }
+        };
+        let read = timeout(PATIENCE, read).await;
+        read.map_err(|late| self.broke_off(late))?
+            .map_err(|error| self.broke_off(error))
+    }
+}

@@ -1,0 +1,227 @@
+//! `plasmavmc vm export`: the disks of a VM as raw files, with a script for Proxmox and a definition for libvirt.
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::path::Path;
+use std::time::Duration;
+
+use plasmavmc_proto::api::{Disk, DiskBus, DiskData, ExportVmRequest, Firmware, NicModel, Progress, Vm, VmSpec};
+use tokio::time::timeout;
+
+use super::{current, quoted};
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::progress::{StepLine, interruptible};
+
+/// No disk can have this name.
+const UEFI_VARS: &str = "uefi_vars.raw";
+/// The host first looks at all metadata of the disks.
+const NEXT_WITHIN: Duration = Duration::from_secs(1800);
+
+pub async fn run(context: &Context, vm: &str, directory: &Path) -> Result<(), Failure> {
+    let doing = format!("export vm {vm}");
+    let vm = current(context, &doing, vm).await?;
+    let created = DirBuilder::new()
+        .mode(0o700)
+        .create(directory)
+        .and_then(|()| directory.canonicalize());
+    let directory = created.map_err(|error| Failure::io(format!("create {}", directory.display()), error))?;
+    let written = interruptible(
+        context,
+        "nothing remains of the export",
+        write(context, &doing, &vm, &directory),
+    )
+    .await;
+    // Half of a disk looks like a whole one.
+    let consistency = written.inspect_err(|_| drop(fs::remove_dir_all(&directory)))?;
+    if consistency != "off" {
+        context
+            .screen
+            .note("the VM runs on, so the export lacks what it writes from now on");
+    }
+    let (name, shown) = (&vm.name, directory.display());
+    context.screen.value(&directory, || {
+        format!("{name} is in {shown}\n  on Proxmox:    sh proxmox.sh VMID STORAGE\n  with libvirt:  virsh define libvirt.xml")
+    })
+}
+
+/// Returns in which state the file systems were.
+async fn write(context: &Context, doing: &str, vm: &Vm, directory: &Path) -> Result<String, Failure> {
+    let mut messages = context
+        .client
+        .follow(doing, ExportVmRequest { id: vm.id.clone() })
+        .await?;
+    let mut next = async || match timeout(NEXT_WITHIN, messages.message()).await.unwrap_or(Ok(None)) {
+        Ok(Some(message)) => Ok(message),
+        Ok(None) => Err(Failure::io(doing, io::ErrorKind::UnexpectedEof.into())),
+        Err(status) => Err(Failure::refused(doing, &status)),
+    };
+    let failed = |error| Failure::io(format!("write to {}", directory.display()), error);
+    let (first, mut files) = (next().await?, BTreeMap::new());
+    let mut spec = vm.spec.clone().unwrap_or_default();
+    for left in spec.disks.extract_if(.., |disk| !first.sizes.contains_key(&disk.name)) {
+        context
+            .screen
+            .note(&format!("disk {} is not the VM's own, and is left out", left.name));
+    }
+    for disk in &spec.disks {
+        let file = File::create_new(directory.join(format!("{}.raw", disk.name))).map_err(failed)?;
+        file.set_len(first.sizes[&disk.name]).map_err(failed)?;
+        files.insert(disk.name.clone(), file);
+    }
+    let mut line = StepLine::new(&context.screen);
+    line.say(format!("reads the disks of {}", vm.name));
+    let mut progress = Progress {
+        done_bytes: 0,
+        total_bytes: first.data_bytes,
+    };
+    loop {
+        let message = next().await?;
+        if let Some(DiskData { disk, offset, data }) = &message.data
+            && let Some(file) = files.get(disk)
+        {
+            file.write_all_at(data, *offset).map_err(failed)?;
+            progress.done_bytes += data.len() as u64;
+            line.advance(progress);
+        }
+        if message.is_complete {
+            break;
+        }
+    }
+    files.values().try_for_each(File::sync_all).map_err(failed)?;
+    let has_vars = !first.uefi_vars.is_empty();
+    let texts = [
+        ("proxmox.sh", proxmox(&vm.id, &spec, has_vars)),
+        ("libvirt.xml", libvirt(&vm.id, &spec, directory, has_vars)),
+    ];
+    let small = texts.map(|(name, text)| (name, text.into_bytes())).into_iter();
+    let mut small = small.chain(has_vars.then_some((UEFI_VARS, first.uefi_vars)));
+    small
+        .try_for_each(|(name, data)| fs::write(directory.join(name), data))
+        .map_err(failed)?;
+    Ok(first.consistency)
+}
+
+/// The disks in the order in which the VM boots from them.
+fn in_boot_order(spec: &VmSpec) -> Vec<&Disk> {
+    let mut disks: Vec<&Disk> = spec.disks.iter().collect();
+    disks.sort_by_key(|disk| {
+        spec.boot_order
+            .iter()
+            .position(|name| *name == disk.name)
+            .unwrap_or(usize::MAX)
+    });
+    disks
+}
+
+fn model_of(nic: &plasmavmc_proto::api::Nic) -> &'static str {
+    if nic.model() == NicModel::E1000 {
+        "e1000"
+    } else {
+        "virtio"
+    }
+}
+
+fn machine_of(spec: &VmSpec) -> &'static str {
+    if spec.machine.is_empty() || spec.machine.contains("q35") {
+        "q35"
+    } else {
+        "pc"
+    }
+}
+
+fn proxmox(uuid: &str, spec: &VmSpec, has_vars: bool) -> String {
+    let (name, machine) = (quoted(&spec.name), machine_of(spec));
+    let mut options = vec![
+        format!("--name {name} --smbios1 uuid={uuid} --machine {machine} --ostype l26 --cpu host"),
+        format!(
+            "--cores {} --memory {} --agent 1 --serial0 socket --scsihw virtio-scsi-pci",
+            spec.vcpus, spec.memory_mb
+        ),
+    ];
+    if spec.firmware() != Firmware::Bios {
+        let from = if has_vars {
+            format!("0,import-from=$PWD/{UEFI_VARS}")
+        } else {
+            "1".to_owned()
+        };
+        options.push(format!("--bios ovmf --efidisk0 \"$2:{from},efitype=4m\""));
+    }
+    let (mut counts, mut order) = (BTreeMap::<&str, usize>::new(), Vec::new());
+    for disk in in_boot_order(spec) {
+        let bus = match disk.bus() {
+            DiskBus::VirtioBlk => "virtio",
+            DiskBus::VirtioScsi => "scsi",
+            DiskBus::Sata => "sata",
+        };
+        let count = counts.entry(bus).or_default();
+        let key = format!("{bus}{}", std::mem::replace(count, *count + 1));
+        options.push(format!(
+            "--{key} \"$2:0,import-from=$PWD/{}.raw,discard=on\"",
+            disk.name
+        ));
+        order.push(key);
+    }
+    options.push(format!("--boot {}", quoted(&format!("order={}", order.join(";")))));
+    let nics = spec.nics.iter().enumerate();
+    options.extend(
+        nics.map(|(number, nic)| format!("--net{number} \"{}={},bridge=${{3:-vmbr0}}\"", model_of(nic), nic.mac)),
+    );
+    format!(
+        "#!/bin/sh\n# Creates this VM on a Proxmox host.\nset -e\n: \"${{2:?usage: sh proxmox.sh VMID STORAGE [BRIDGE]}}\"\n\
+         cd \"$(dirname \"$0\")\"\nqm create \"$1\" \\\n    {}\n",
+        options.join(" \\\n    ")
+    )
+}
+
+fn libvirt(uuid: &str, spec: &VmSpec, directory: &Path, has_vars: bool) -> String {
+    let directory = directory
+        .to_string_lossy()
+        .replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('\'', "&apos;");
+    let mut devices = Vec::new();
+    for (number, disk) in in_boot_order(spec).into_iter().enumerate() {
+        let (prefix, bus) = match disk.bus() {
+            DiskBus::VirtioBlk => ("vd", "virtio"),
+            DiskBus::VirtioScsi => ("sd", "scsi"),
+            DiskBus::Sata => ("sd", "sata"),
+        };
+        let letter = char::from(b'a' + (number % 26) as u8);
+        devices.push(format!(
+            "<disk type='file'><driver name='qemu' type='raw' discard='unmap'/><source file='{directory}/{}.raw'/>\
+             <target dev='{prefix}{}{letter}' bus='{bus}'/><boot order='{}'/></disk>",
+            disk.name,
+            "a".repeat(number / 26),
+            number + 1
+        ));
+    }
+    devices.extend(spec.nics.iter().map(|nic| {
+        let (mac, model) = (&nic.mac, model_of(nic));
+        format!("<interface type='network'><source network='default'/><mac address='{mac}'/><model type='{model}'/></interface>")
+    }));
+    let firmware = if spec.firmware() == Firmware::Bios {
+        ""
+    } else {
+        " firmware='efi'"
+    };
+    let vars = if has_vars {
+        format!("<nvram>{directory}/{UEFI_VARS}</nvram>")
+    } else {
+        String::new()
+    };
+    format!(
+        "<domain type='kvm'>\n  <name>{}</name>\n  <uuid>{uuid}</uuid>\n  <memory unit='MiB'>{}</memory>\n  <vcpu>{}</vcpu>\n  \
+         <os{firmware}><type arch='x86_64' machine='{}'>hvm</type>{vars}</os>\n  <features><acpi/><apic/></features>\n  \
+         <cpu mode='host-model'/>\n  <devices>\n    {}\n    <controller type='scsi' model='virtio-scsi'/>\n    \
+         <serial type='pty'/>\n    <graphics type='vnc'/>\n    \
+         <channel type='unix'><target type='virtio' name='org.qemu.guest_agent.0'/></channel>\n  </devices>\n</domain>\n",
+        spec.name,
+        spec.memory_mb,
+        spec.vcpus,
+        machine_of(spec),
+        devices.join("\n    ")
+    )
+}

@@ -1,0 +1,106 @@
+//! `plasmavmc vm snapshot`.
+
+use plasmavmc_proto::api::{
+    CreateSnapshotRequest, DeleteSnapshotRequest, ListSnapshotsRequest, Operation, RevertSnapshotRequest, Snapshot,
+};
+
+use super::confirm;
+use crate::args::{SnapshotCommand, WaitArgs};
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::progress;
+use crate::show::{age, clock_time, now_ms, snapshots_table};
+
+const WAITS: WaitArgs = WaitArgs { no_wait: false };
+
+/// Such as `patch-20261226-093015`, in UTC.
+fn name_of_now(prefix: &str) -> String {
+    let time = clock_time(now_ms()).replace(['-', ':', 'Z'], "").replace('T', "-");
+    format!("{prefix}-{time}")
+}
+
+async fn begin(context: &Context, vm: &str, name: &str, description: String) -> Result<Operation, Failure> {
+    let request = CreateSnapshotRequest {
+        id: vm.to_owned(),
+        snapshot: name.to_owned(),
+        description,
+        request_id: context.request_id_for(vm),
+    };
+    context
+        .client
+        .ask(&format!("take a snapshot of vm {vm}"), request)
+        .await
+}
+
+/// Takes a snapshot before another command changes a VM, if it has disks.
+pub async fn before(context: &Context, vm: &str, command: &str) -> Result<(), Failure> {
+    let name = name_of_now(command);
+    match begin(context, vm, &name, format!("before 'plasmavmc {command}'")).await {
+        Err(Failure::Answered { answer, .. }) if answer.reason == "NO_DISKS" => return Ok(()),
+        begun => progress::to_end_silently(context, begun?).await?,
+    };
+    context
+        .screen
+        .note(&format!("{vm}: to go back, plasmavmc vm snapshot revert {vm} {name}"));
+    Ok(())
+}
+
+async fn all(context: &Context, vm: &str) -> Result<Vec<Snapshot>, Failure> {
+    let request = ListSnapshotsRequest { id: vm.to_owned() };
+    Ok(context
+        .client
+        .ask(&format!("list the snapshots of vm {vm}"), request)
+        .await?
+        .snapshots)
+}
+
+pub async fn run(context: &Context, command: SnapshotCommand) -> Result<(), Failure> {
+    let screen = &context.screen;
+    match command {
+        SnapshotCommand::Create { vm, name, description } => {
+            let name = name.unwrap_or_else(|| name_of_now("s"));
+            let operation = begin(context, &vm, &name, description).await?;
+            progress::finish(context, operation, WAITS, |ended| {
+                format!("{vm} has snapshot {name}: {}", ended.step)
+            })
+            .await
+        }
+        SnapshotCommand::List { vm } => {
+            let snapshots = all(context, &vm).await?;
+            screen.list(&snapshots, || snapshots_table(&snapshots, screen.colours, now_ms()))
+        }
+        SnapshotCommand::Revert { vm, name, yes } => {
+            let snapshots = if yes { Vec::new() } else { all(context, &vm).await? };
+            let mut from = snapshots.iter().skip_while(|snapshot| snapshot.name != name);
+            if let Some(snapshot) = from.next() {
+                let later: String = from.map(|later| format!(", and snapshot {}", later.name)).collect();
+                let age = age(now_ms(), snapshot.created_at_ms);
+                confirm(&format!("Discard what {vm} has written in the last {age}{later}?"))?;
+            }
+            let request = RevertSnapshotRequest {
+                id: vm.clone(),
+                snapshot: name.clone(),
+                request_id: context.request_id(),
+            };
+            let operation = context.client.ask(&format!("revert vm {vm}"), request).await?;
+            progress::finish(context, operation, WAITS, |ended| {
+                format!("{vm} is back at snapshot {name}: {}", ended.step)
+            })
+            .await
+        }
+        SnapshotCommand::Delete { vm, name } => {
+            let request = DeleteSnapshotRequest {
+                id: vm.clone(),
+                snapshot: name.clone(),
+            };
+            context
+                .client
+                .ask(&format!("delete a snapshot of vm {vm}"), request)
+                .await?;
+            screen.note(&format!(
+                "snapshot {name} of {vm} is deleted; its space is freed in the background"
+            ));
+            Ok(())
+        }
+    }
+}

@@ -1,0 +1,129 @@
+use std::num::{NonZeroU32, NonZeroU64};
+
+use plasmavmc_types::{BackupTarget, BootedBackup, Keep, LastBackup, OperationState, Repository};
+
+use super::*;
+use crate::points::tests::{change, name, with_disk, with_work};
+use crate::samples::{Cluster, host_id, operation_id};
+use crate::stored::Entry;
+
+const HOUR_MS: u64 = 3_600_000;
+/// Midnight.
+const TODAY_MS: u64 = 20_000 * DAY_MS;
+
+/// Every day at two, tested once a week.
+fn plan() -> BackupPlan {
+    BackupPlan {
+        target: name("nas"),
+        vms: Vec::new(),
+        labels: BTreeMap::new(),
+        every_s: NonZeroU64::new(DAY_MS / 1000).unwrap(),
+        at_s: 7200,
+        keep: Keep::default(),
+        test_every_s: NonZeroU64::new(7 * DAY_MS / 1000),
+        at_once: NonZeroU32::MIN,
+    }
+}
+
+fn backed_up(created_at_ms: u64) -> BackupState {
+    let (id, job) = (created_at_ms.to_string(), operation_id(1));
+    BackupState {
+        last: Some(LastBackup {
+            id,
+            created_at_ms,
+            job,
+            volumes: [].into(),
+        }),
+        ..BackupState::default()
+    }
+}
+
+fn failed(at_ms: u64) -> Option<BackupFailure> {
+    let text = "no space".to_owned();
+    Some(BackupFailure { at_ms, text })
+}
+
+fn planned() -> Cluster {
+    let mut cluster = with_disk(with_disk(Cluster::of_hosts(2), 1, 1), 2, 1);
+    let target = BackupTarget {
+        repository: Repository {
+            url: "/mnt".to_owned(),
+            key: String::new(),
+            credentials: BTreeMap::new(),
+        },
+        is_append_only: false,
+        is_key_confirmed: false,
+        pruned_at_ms: TODAY_MS,
+        problem: String::new(),
+    };
+    cluster.view.put(Entry::BackupTarget(name("nas"), target), 1);
+    cluster.view.put(Entry::BackupPlan(name("nightly"), plan()), 1);
+    cluster
+}
+
+#[test]
+fn a_backup_is_due_once_in_each_period_and_again_soon_after_a_failure() {
+    let is_due = |state: &BackupState, hours: u64| is_backup_due(&plan(), state, TODAY_MS + hours * HOUR_MS);
+    assert!(is_due(&BackupState::default(), 1));
+    let yesterday = backed_up(TODAY_MS - 21 * HOUR_MS);
+    assert_eq!([1, 2, 23].map(|hours| is_due(&yesterday, hours)), [false, true, true]);
+    let today = backed_up(TODAY_MS + 2 * HOUR_MS);
+    assert_eq!([3, 25, 26].map(|hours| is_due(&today, hours)), [false, false, true]);
+    let failure = failed(TODAY_MS + 3 * HOUR_MS);
+    let state = BackupState { failure, ..yesterday };
+    assert_eq!([3, 4].map(|hours| is_due(&state, hours)), [false, true]);
+    assert!(is_due(&backed_up(TODAY_MS + 400 * DAY_MS), 3), "a wrong clock");
+}
+
+#[test]
+fn the_first_backup_is_tested_at_once_and_later_ones_in_their_time() {
+    let is_due = |state: &BackupState, days: u64| is_test_due(&plan(), state, TODAY_MS + days * DAY_MS);
+    assert!(!is_due(&BackupState::default(), 0));
+    let mut state = backed_up(TODAY_MS);
+    assert!(is_due(&state, 0));
+    state.booted = Some(BootedBackup {
+        id: "older".to_owned(),
+        created_at_ms: 1,
+        tested_at_ms: TODAY_MS,
+    });
+    assert_eq!([6, 7].map(|days| is_due(&state, days)), [false, true]);
+    state.test_failure = failed(TODAY_MS);
+    assert_eq!([0, 1].map(|days| is_due(&state, days)), [false, true]);
+}
+
+#[test]
+fn a_host_backs_up_its_own_vms_oldest_first_and_within_the_limit() {
+    let now_ms = TODAY_MS + 3 * HOUR_MS;
+    let next = |cluster: &Cluster, host| due(&cluster.view, host_id(host), now_ms).map(|task| task.subject());
+    let mut cluster = planned();
+    change(&mut cluster, 1, |points| {
+        drop(points.backups.insert(name("nas"), backed_up(TODAY_MS)))
+    });
+    assert_eq!(
+        (next(&cluster, 1).as_deref(), next(&cluster, 2)),
+        (Some("VM vm2"), None)
+    );
+    let busy = with_work(
+        cluster.clone(),
+        OperationState::Running,
+        DiskWork::Test { target: name("nas") },
+    );
+    assert_eq!(next(&busy, 1), None);
+    let found = coverage(&cluster.view, |_| true);
+    assert_eq!(
+        (found.vms, found.backed_up, found.known_to_boot, found.oldest_ms),
+        (2, 1, 0, TODAY_MS)
+    );
+}
+
+#[test]
+fn people_are_told_of_an_unconfirmed_key_and_of_failures() {
+    let mut cluster = planned();
+    change(&mut cluster, 2, |points| {
+        points.backups.entry(name("nas")).or_default().failure = failed(1)
+    });
+    let told: Vec<String> = problems(&cluster.view).into_values().collect();
+    assert_eq!(told.len(), 2, "{told:?}");
+    assert_eq!(told[0], "the backup of VM vm2 to nas fails: no space");
+    assert!(told[1].contains("backup target confirm nas"), "{told:?}");
+}

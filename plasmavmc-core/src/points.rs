@@ -1,0 +1,296 @@
+//! Snapshots and backups of a VM: when its disks may be sealed or replaced, and which sealed layers stay.
+//!
+//! ```text
+//!   [image] <- sealed layer <- ... <- sealed layer <- the file that the guest writes
+//! ```
+//! A sealed layer has a tag, which the job that sealed it gives to the layers of all disks. A snapshot is a tag that is
+//! kept. So is the last backup, because the next one has to read only the layers above it. A layer whose tag nobody
+//! keeps is merged with the one above.
+//!
+//! Disks are replaced in two steps, so that all of them change or none: their host prepares files beside them and
+//! commits [`replace`], then the files get their names. The VM does not start in between ([`holds_back`]).
+//!
+//! Must never: give up the layer of a job that still runs; let a replica count as in sync with disks that were replaced.
+
+use std::collections::BTreeSet;
+
+use plasmavmc_types::{
+    CopyState, Disk, DiskFormat, DiskWork, HostId, Job, OperationId, RestorePoints, ShortName, Snapshot, Task, VmId,
+    VmRecord,
+};
+
+use crate::code::Code;
+use crate::copies::{Known, record};
+use crate::lifecycle::{Rejection, refusal, refuse_deleted};
+use crate::stored::{Entry, Key};
+use crate::transaction::Transaction;
+use crate::view::{ClusterView, Stored, VmView};
+use crate::visible::is_off;
+
+/// Every layer makes some reads slower.
+pub const MAX_SNAPSHOTS: usize = 16;
+/// The file that the guest writes is merged into a layer that nobody keeps once it has this size...
+const FOLD_BYTES: u64 = 256 << 20;
+/// ...and this part of the layer's size. Until then, some data is in both.
+const FOLD_PARTS: u64 = 8;
+
+/// The tag of the layers that a job seals on the VM's host.
+pub fn tag(job: OperationId) -> String {
+    job.as_uuid().simple().to_string()
+}
+
+/// The same on replicas. It differs, because a replica may seal too late, and then its layers must not count.
+pub fn replica_tag(job: OperationId) -> String {
+    format!("{}r", tag(job))
+}
+
+/// The tags under which a host may have a snapshot.
+pub fn tags_of(snapshot: &Snapshot) -> Vec<String> {
+    let on_replicas = snapshot.on_replicas.then(|| replica_tag(snapshot.job));
+    [tag(snapshot.job)].into_iter().chain(on_replicas).collect()
+}
+
+/// The restore points of a VM; none if nothing is stored.
+pub fn of(view: &ClusterView, vm: VmId) -> RestorePoints {
+    let stored = view.vms.get(&vm).and_then(|vm| vm.points.as_ref());
+    stored.map(|stored| stored.value.clone()).unwrap_or_default()
+}
+
+/// The jobs that work on the disks of a VM now.
+pub fn jobs_of(view: &ClusterView, vm: VmId) -> impl Iterator<Item = (&Job, &DiskWork)> {
+    let open = view.jobs.values().map(|job| &job.value).filter(|job| !job.is_ended());
+    open.filter_map(move |job| match &job.task {
+        Task::Disks { vm: of, work, .. } if *of == vm => Some((job, work)),
+        _ => None,
+    })
+}
+
+/// The tags whose layers must not be merged away.
+pub fn kept_tags(view: &ClusterView, vm: VmId) -> BTreeSet<String> {
+    let points = of(view, vm);
+    let mut kept: BTreeSet<String> = points.snapshots.iter().flat_map(tags_of).collect();
+    let backups = points.backups.iter();
+    let backups = backups.filter(|(target, _)| view.backup_targets.contains_key(*target));
+    kept.extend(backups.filter_map(|(_, state)| Some(tag(state.last.as_ref()?.job))));
+    kept.extend(jobs_of(view, vm).flat_map(|(job, _)| [tag(job.id), replica_tag(job.id)]));
+    kept
+}
+
+/// One file of a disk.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Layer {
+    /// Empty for the file that the guest writes.
+    pub tag: String,
+    pub used_bytes: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Tidy {
+    /// The layer with this index takes the data and the tag of the one above.
+    Merge(usize),
+    /// Seal the file that the guest writes, so that it can be merged.
+    Seal,
+}
+
+/// What keeps a chain short. `layers` begin with the file that the guest writes, which is never merged itself: a crash
+/// between QEMU's switch to the layer below and the change of the file names would lose writes.
+pub fn tidy(layers: &[Layer], kept: &BTreeSet<String>) -> Option<Tidy> {
+    let is_free = |layer: &Layer| !kept.contains(&layer.tag);
+    if let Some(index) = layers.iter().skip(2).position(is_free) {
+        return Some(Tidy::Merge(index + 2));
+    }
+    let [written, below, ..] = layers else { return None };
+    let is_large = written.used_bytes >= FOLD_BYTES.max(below.used_bytes / FOLD_PARTS);
+    (is_free(below) && is_large).then_some(Tidy::Seal)
+}
+
+/// The job that makes an image from a disk of this VM now.
+pub fn image_job_of(view: &ClusterView, vm: VmId) -> Option<&Job> {
+    let mut open = view.jobs.values().map(|job| &job.value).filter(|job| !job.is_ended());
+    open.find(|job| matches!(&job.task, Task::CreateImage { vm: read, .. } if *read == vm))
+}
+
+/// Why a VM does not start now.
+pub fn holds_back(view: &ClusterView, vm: VmId) -> Option<&'static str> {
+    let points = &view.vms.get(&vm)?.points.as_ref()?.value;
+    let is_open = |id| jobs_of(view, vm).any(|(job, _)| job.id == id);
+    match points.replacing {
+        Some(_) => Some("its disks are being replaced"),
+        None => points
+            .sealing
+            .is_some_and(is_open)
+            .then_some("its disks are being sealed"),
+    }
+}
+
+fn not_now(reason: &'static str, message: String) -> Rejection {
+    refusal(Code::FailedPrecondition, reason, message)
+}
+
+/// A VM whose disks exist, on a host that has all their data.
+#[derive(Debug, Clone, Copy)]
+pub struct AtHome<'a> {
+    view: &'a ClusterView,
+    vm: &'a VmView,
+    pub record: &'a Stored<VmRecord>,
+    pub host: HostId,
+}
+
+impl<'a> AtHome<'a> {
+    pub fn of(view: &'a ClusterView, id: VmId) -> Result<Self, Rejection> {
+        let known = view.vms.get(&id);
+        let Some((vm, record)) = known.and_then(|vm| Some((vm, vm.record.as_ref()?))) else {
+            return Err(refusal(Code::NotFound, "VM_NOT_FOUND", format!("there is no VM {id}")));
+        };
+        refuse_deleted(&record.value, &[])?;
+        let name = &record.value.spec().name;
+        let found = vm.placement.as_ref().map(|placement| Self {
+            view,
+            vm,
+            record,
+            host: placement.value.host,
+        });
+        let found = found.filter(|found| !found.disks().is_empty()).ok_or_else(|| {
+            let message = format!("VM {name} has no disk of its own in a pool. Disks are created at the first start");
+            not_now("NO_DISKS", message)
+        })?;
+        let is_behind = |known: Known<'_>| known.copy(found.host).is_none_or(|copy| copy.state != CopyState::In);
+        if Known::of(view, id).is_some_and(is_behind) {
+            let message = format!("the host of VM {name} does not have all its data: 'plasmavmc vm get {name}'");
+            return Err(not_now("DISKS_ELSEWHERE", message));
+        }
+        Ok(found)
+    }
+
+    fn id(&self) -> VmId {
+        self.record.value.id()
+    }
+
+    pub fn is_off(&self) -> bool {
+        is_off(self.vm)
+    }
+
+    /// The disks that were created for the VM, and that it writes.
+    pub fn disks(&self) -> Vec<Disk> {
+        let made = self.vm.status.as_ref().map(|status| &status.value.volumes);
+        let is_made = |disk: &&Disk| {
+            made.zip(disk.own_volume())
+                .is_some_and(|(made, own)| made.contains(&own))
+        };
+        self.record.value.spec().disks.iter().filter(is_made).cloned().collect()
+    }
+
+    /// Refuses while something else changes which files the disks consist of, or relies on them staying.
+    pub fn check_settled(&self) -> Result<(), Rejection> {
+        let points = self.vm.points.as_ref();
+        let why = if self.vm.migration.is_some() || self.vm.is_arriving() {
+            "it is being migrated"
+        } else if points.is_some_and(|points| points.value.replacing.is_some()) {
+            "its disks are being replaced"
+        } else if image_job_of(self.view, self.id()).is_some() {
+            "an image is being made from its disk"
+        } else {
+            return Ok(());
+        };
+        let message = format!(
+            "VM {} is busy: {why}. Try again after that",
+            self.record.value.spec().name
+        );
+        Err(refusal(Code::Aborted, "DISKS_BUSY", message))
+    }
+
+    /// Checks that a job may begin.
+    pub fn admit(&self, work: &DiskWork) -> Result<(), Rejection> {
+        let name = &self.record.value.spec().name;
+        self.check_settled()?;
+        if let Some((other, _)) = jobs_of(self.view, self.id()).find(|(_, other)| excludes(work, other)) {
+            let message = format!(
+                "VM {name} has a {} under way (operation {}): wait for its end, or cancel it",
+                other.task.word(),
+                other.id
+            );
+            return Err(Rejection {
+                operation: Some(other.id),
+                ..refusal(Code::Aborted, "OPERATION_IN_PROGRESS", message)
+            });
+        }
+        let raw = self.disks().into_iter().find(|disk| disk.format == DiskFormat::Raw);
+        if let Some(disk) = raw {
+            let message = format!(
+                "disk {} of VM {name} is raw, and snapshots and backups need qcow2. 'plasmavmc vm clone' makes a VM \
+                 with such disks",
+                disk.name
+            );
+            return Err(not_now("DISK_IS_RAW", message));
+        }
+        let snapshots = of(self.view, self.id()).snapshots;
+        match work {
+            DiskWork::Snapshot { snapshot, .. } if snapshots.iter().any(|other| other.name == *snapshot) => {
+                let message = format!("VM {name} has a snapshot {snapshot} already: choose another name");
+                Err(not_now("SNAPSHOT_EXISTS", message))
+            }
+            DiskWork::Snapshot { .. } if snapshots.len() >= MAX_SNAPSHOTS => {
+                let message = format!("VM {name} has {MAX_SNAPSHOTS} snapshots, which is the limit: delete one");
+                Err(not_now("TOO_MANY_SNAPSHOTS", message))
+            }
+            DiskWork::Revert { snapshot } => find(self.view, self.id(), snapshot).map(drop),
+            _ => Ok(()),
+        }
+    }
+
+    /// Changes the restore points, unless the VM has changed or moved since it was read.
+    pub fn edit(&self, change: impl FnOnce(&mut RestorePoints)) -> Transaction {
+        let write = edit(self.view, self.id(), change).unwrap_or_default();
+        write.expect_seen(Key::Placement(self.id()), self.vm.placement.as_ref())
+    }
+
+    /// Commits that the files of this job replace the disks. The first `snapshots` stay. `None`: something of the VM
+    /// may still run.
+    pub fn replace(&self, job: OperationId, snapshots: usize, now_ms: u64) -> Option<Transaction> {
+        let write = self.edit(|points| {
+            points.replacing = Some(job);
+            points.snapshots.truncate(snapshots);
+        });
+        let write = write.expect_seen(Key::Status(self.id()), self.vm.status.as_ref());
+        match Known::of(self.view, self.id()) {
+            _ if !self.is_off() => None,
+            Some(known) => record::before_replacement(&known, write, now_ms),
+            None => Some(write.expect_absent(Key::Copies(self.id()))),
+        }
+    }
+}
+
+/// Whether two jobs of one VM must not run together.
+fn excludes(one: &DiskWork, other: &DiskWork) -> bool {
+    let replaces = |work: &DiskWork| matches!(work, DiskWork::Revert { .. } | DiskWork::Restore { .. });
+    // A backup reads files that it has open, whatever happens to their names. A test does not touch the VM.
+    let only_reads =
+        |work: &DiskWork| matches!(work, DiskWork::Backup { .. } | DiskWork::Test { .. } | DiskWork::Export);
+    let is_same = std::mem::discriminant(one) == std::mem::discriminant(other) && one.target() == other.target();
+    is_same || replaces(one) && !only_reads(other) || replaces(other) && !only_reads(one)
+}
+
+/// Changes the restore points of a VM. `None`: it is deleted.
+pub fn edit(view: &ClusterView, id: VmId, change: impl FnOnce(&mut RestorePoints)) -> Option<Transaction> {
+    let vm = view.vms.get(&id)?;
+    let record = vm.record.as_ref().filter(|record| !record.value.is_deleted())?;
+    let mut points = of(view, id);
+    change(&mut points);
+    let write = Transaction::new()
+        .expect(Key::VmRecord(id), record.revision)
+        .expect_seen(Key::Points(id), vm.points.as_ref());
+    Some(write.put(Entry::Points(id, points)))
+}
+
+/// A snapshot, with its place among those of its VM.
+pub fn find(view: &ClusterView, vm: VmId, name: &ShortName) -> Result<(usize, Snapshot), Rejection> {
+    let mut snapshots = of(view, vm).snapshots.into_iter().enumerate();
+    snapshots.find(|(_, snapshot)| snapshot.name == *name).ok_or_else(|| {
+        let vm = view.vm_name(vm);
+        let message = format!("VM {vm} has no snapshot {name}: 'plasmavmc vm snapshot list {vm}' shows those it has");
+        refusal(Code::NotFound, "SNAPSHOT_NOT_FOUND", message)
+    })
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

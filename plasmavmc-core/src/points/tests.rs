@@ -1,0 +1,161 @@
+use plasmavmc_types::{
+    BackupState, Consistency, Copies, CopiesEpoch, Copy, DiskLocation, LastBackup, ObservedState, OperationState,
+    PoolName, VmName,
+};
+
+use super::*;
+use crate::samples::{Cluster, host_id, operation_id, vm_id};
+
+pub fn name(text: &str) -> ShortName {
+    ShortName::new(text).unwrap()
+}
+
+pub fn disk(text: &str) -> Disk {
+    let (pool, volume) = (PoolName::new("default").unwrap(), name(text));
+    Disk::new(name(text), DiskLocation::Volume { pool, volume }, 8)
+}
+
+/// Adds a running VM with a disk.
+pub fn with_disk(cluster: Cluster, vm: u32, host: u32) -> Cluster {
+    let cluster = cluster.with_vm_of(vm, |fields| fields.disks = vec![disk("root")]);
+    cluster.placed(vm, host).says_of(vm, |fields| {
+        fields.volumes = [disk("root").own_volume().unwrap()].into();
+    })
+}
+
+pub fn change(cluster: &mut Cluster, vm: u32, change: impl FnOnce(&mut RestorePoints)) {
+    let revision = cluster.view.revision + 1;
+    let write = edit(&cluster.view, vm_id(vm), change).unwrap();
+    assert!(write.apply_to(&mut cluster.view, revision));
+}
+
+pub fn with_work(cluster: Cluster, state: OperationState, work: DiskWork) -> Cluster {
+    cluster.with_job(1, 1, |job| {
+        let (vm, name) = (vm_id(1), VmName::new("vm1").unwrap());
+        (job.state, job.task) = (state, Task::Disks { vm, name, work });
+    })
+}
+
+fn snapshot(number: u32, on_replicas: bool) -> Snapshot {
+    Snapshot {
+        name: name(&format!("s{number}")),
+        description: String::new(),
+        job: operation_id(number),
+        created_at_ms: 0,
+        consistency: Consistency::Crash,
+        volumes: Vec::new(),
+        on_replicas,
+    }
+}
+
+#[test]
+fn a_layer_that_nobody_keeps_is_merged_but_never_with_the_file_of_the_guest() {
+    let check = |chain: &[(&str, u64)], expected| {
+        let layer = |(tag, used_mb): &(&str, u64)| Layer {
+            tag: (*tag).to_owned(),
+            used_bytes: used_mb << 20,
+        };
+        let layers: Vec<Layer> = chain.iter().map(layer).collect();
+        assert_eq!(tidy(&layers, &["kept".to_owned()].into()), expected, "{chain:?}");
+    };
+    check(&[("", 9000)], None);
+    check(&[("", 9000), ("kept", 1)], None);
+    check(&[("", 1), ("free", 1)], None);
+    check(&[("", 300), ("free", 9000)], None);
+    check(&[("", 300), ("free", 1000)], Some(Tidy::Seal));
+    check(&[("", 1), ("kept", 1), ("free", 1)], Some(Tidy::Merge(2)));
+    check(&[("", 1), ("free", 1), ("kept", 1), ("free", 1)], Some(Tidy::Merge(3)));
+}
+
+#[test]
+fn layers_are_kept_for_snapshots_and_running_jobs() {
+    let mut cluster = with_disk(Cluster::of_hosts(1), 1, 1);
+    change(&mut cluster, 1, |points| {
+        points.snapshots = vec![snapshot(7, true), snapshot(8, false)];
+        let (id, created_at_ms, job) = (String::new(), 0, operation_id(9));
+        let last = Some(LastBackup {
+            id,
+            created_at_ms,
+            job,
+            volumes: [].into(),
+        });
+        points.backups.insert(
+            name("removed"),
+            BackupState {
+                last,
+                ..BackupState::default()
+            },
+        );
+    });
+    let stored = BTreeSet::from([tag(operation_id(7)), replica_tag(operation_id(7)), tag(operation_id(8))]);
+    assert_eq!(kept_tags(&cluster.view, vm_id(1)), stored);
+    for (state, more) in [(OperationState::Running, 2), (OperationState::Cancelled, 0)] {
+        let cluster = with_work(cluster.clone(), state, DiskWork::Export);
+        assert_eq!(kept_tags(&cluster.view, vm_id(1)).len(), stored.len() + more);
+    }
+}
+
+#[test]
+fn jobs_that_would_disturb_each_other_are_refused() {
+    let mut cluster = with_disk(Cluster::of_hosts(1), 1, 1);
+    change(&mut cluster, 1, |points| points.snapshots = vec![snapshot(7, false)]);
+    let take = |text| DiskWork::Snapshot {
+        snapshot: name(text),
+        description: String::new(),
+    };
+    let revert = |text| DiskWork::Revert { snapshot: name(text) };
+    let backup = |text| DiskWork::Backup {
+        target: name(text),
+        plan: None,
+    };
+    let busy = Some("OPERATION_IN_PROGRESS");
+    for (running, asked, expected) in [
+        (backup("a"), take("new"), None),
+        (backup("a"), take("s7"), Some("SNAPSHOT_EXISTS")),
+        (backup("a"), revert("s7"), None),
+        (backup("a"), revert("s8"), Some("SNAPSHOT_NOT_FOUND")),
+        (backup("a"), backup("b"), None),
+        (backup("a"), backup("a"), busy),
+        (revert("s7"), take("new"), busy),
+        (take("new"), revert("s7"), busy),
+    ] {
+        let cluster = with_work(cluster.clone(), OperationState::Running, running);
+        let refused = AtHome::of(&cluster.view, vm_id(1)).unwrap().admit(&asked).err();
+        assert_eq!(refused.map(|refused| refused.reason), expected, "{asked:?}");
+    }
+}
+
+#[test]
+fn disks_are_replaced_only_while_off_and_their_replica_no_longer_counts() {
+    let replace = |cluster: &Cluster| {
+        AtHome::of(&cluster.view, vm_id(1))
+            .unwrap()
+            .replace(operation_id(5), 0, 1)
+    };
+    let running = with_disk(Cluster::of_hosts(2), 1, 1);
+    assert!(replace(&running).is_none());
+    let mut off = running.off(1).says_of(1, |fields| {
+        (fields.state, fields.process) = (ObservedState::Stopped, None);
+        fields.volumes = [disk("root").own_volume().unwrap()].into();
+    });
+    let boot = off.view.hosts[&host_id(1)].session.as_ref().unwrap().value.boot_id;
+    let copy = Copy::whole(CopiesEpoch::FIRST, boot, CopiesEpoch::FIRST);
+    let copies = |live| Copies {
+        epoch: CopiesEpoch::FIRST,
+        live,
+        clean: !live,
+        moving: None,
+        copies: [(host_id(1), copy), (host_id(2), copy)].into(),
+    };
+    off.view.put(Entry::Copies(vm_id(1), copies(true)), 900);
+    assert!(replace(&off).is_none());
+    off.view.put(Entry::Copies(vm_id(1), copies(false)), 901);
+    assert!(replace(&off).unwrap().apply_to(&mut off.view, 902));
+    let known = Known::of(&off.view, vm_id(1)).unwrap();
+    let other = known.copy(host_id(2)).unwrap();
+    assert_eq!(
+        (other.state, other.full, known.copies.value.clean),
+        (CopyState::Out, true, false)
+    );
+    assert!(holds_back(&off.view, vm_id(1)).is_some());
+}

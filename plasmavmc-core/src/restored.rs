@@ -1,0 +1,245 @@
+//! VMs that are created with disks that already have data: from a backup, or from another system.
+//!
+//! Their host writes the disks first. Then one transaction creates the VM as if it had run there and was stopped, so
+//! that no host ever creates blank disks for it.
+//!
+//! Must never: let a copy of a VM use what only the original may have: its addresses, its ports, or files of a host.
+
+use std::collections::BTreeSet;
+
+use plasmavmc_types::{
+    AgentPolicy, AttemptId, Disk, DiskLocation, HaPolicy, HostId, Invalid, LabelKey, LabelValue, MacAddress,
+    NicNetwork, ObservedState, OperationId, Placement, ReadyWhen, RestartPolicy, RestorePoints, VmId, VmName, VmNumber,
+    VmRecord, VmSpec, VmSpecFields, VmStatus, VmStatusFields,
+};
+
+use crate::addresses::with_addresses;
+use crate::backups::TEST_LABEL;
+use crate::code::Code;
+use crate::lifecycle::{Rejection, refusal};
+use crate::placement::{Loads, Roll};
+use crate::stored::{Entry, Key};
+use crate::transaction::Transaction;
+use crate::view::{ClusterView, Heard, Stored};
+
+/// Where the numbers of new VMs begin.
+const FIRST_NUMBER: u32 = 100;
+
+/// What becomes of a VM in a backup.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// The VM itself, which the cluster no longer has.
+    Same,
+    /// Another VM, which may run beside the original.
+    Copy,
+    /// A VM without a network, which only shows that the guest boots.
+    Test,
+}
+
+/// A specification that fits this cluster, and what had to change for that.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Adapted {
+    pub spec: VmSpec,
+    pub notes: Vec<String>,
+}
+
+/// The specification of a VM that is made from a backup. `saved` are the names of the disks that the backup has.
+pub fn adapted(
+    view: &ClusterView,
+    (old, saved): (&VmSpec, &BTreeSet<String>),
+    (vm, name): (VmId, &VmName),
+    purpose: Purpose,
+) -> Result<Adapted, Invalid> {
+    let mut notes = Vec::new();
+    let spec = old.edit(|fields| {
+        fields.name = name.clone();
+        adapt_disks(view, fields, saved, purpose, &mut notes);
+        if purpose != Purpose::Same {
+            make_distinct(fields, vm);
+        }
+        if purpose == Purpose::Test {
+            isolate(fields, vm);
+        }
+        drop_unknown_hosts(view, fields, &mut notes);
+        let disks = fields.disks.iter().map(|disk| &disk.name);
+        let devices = disks.chain(fields.cdroms.iter().map(|drive| &drive.name));
+        let devices: Vec<_> = devices
+            .chain(fields.nics.iter().map(|nic| &nic.name))
+            .cloned()
+            .collect();
+        fields.boot_order.retain(|name| devices.contains(name));
+    })?;
+    let spec = with_addresses(view, &spec, Some(vm), 0)?;
+    Ok(Adapted { spec, notes })
+}
+
+fn has_image(view: &ClusterView, file: &DiskLocation) -> bool {
+    let DiskLocation::Volume { volume, .. } = file else {
+        return false;
+    };
+    view.images.values().any(|image| image.value.digest.volume() == *volume)
+}
+
+fn adapt_disks(
+    view: &ClusterView,
+    fields: &mut VmSpecFields,
+    saved: &BTreeSet<String>,
+    purpose: Purpose,
+    notes: &mut Vec<String>,
+) {
+    fields.disks.retain(|disk| {
+        let stays = saved.contains(disk.name.as_str()) || purpose == Purpose::Same && disk.own_volume().is_none();
+        if !stays {
+            notes.push(format!("disk {} is not in the backup, and is left out", disk.name));
+        }
+        stays
+    });
+    for disk in fields
+        .disks
+        .iter_mut()
+        .filter(|disk| saved.contains(disk.name.as_str()))
+    {
+        disk.kept_from = None;
+        // A backup has all data of a disk. It shares an image again only if the cluster still has that one.
+        if !matches!(disk.backing.as_slice(), [image] if disk.image.is_some() && has_image(view, &image.location)) {
+            *disk = Disk {
+                backing: Vec::new(),
+                image: None,
+                ..disk.clone()
+            };
+        }
+    }
+    for drive in &mut fields.cdroms {
+        let is_gone = drive.image.as_ref().is_some_and(|image| !has_image(view, image));
+        if let Some(iso) = drive.iso.take_if(|_| is_gone) {
+            notes.push(format!(
+                "drive {} is empty, because the cluster has no image {iso}",
+                drive.name
+            ));
+            drive.image = None;
+        }
+    }
+}
+
+fn make_distinct(fields: &mut VmSpecFields, vm: VmId) {
+    // The id is random. The addresses follow from it, so that every look at the same restore gives the same.
+    let [.., a, b, c] = *vm.as_uuid().as_bytes();
+    for (number, nic) in (0..).zip(&mut fields.nics) {
+        nic.mac = MacAddress::new([0x52, 0x54, 0, a, b, c.wrapping_add(number)]).unwrap_or(nic.mac);
+        nic.address = None;
+    }
+    fields.exposed_ports.clear();
+    fields.protected = false;
+}
+
+fn isolate(fields: &mut VmSpecFields, vm: VmId) {
+    let plain = VmSpecFields::new(fields.name.clone(), 1, 1);
+    fields.nics.clear();
+    fields.allowed_ports = None;
+    fields.affinity = plain.affinity;
+    fields.depends_on.clear();
+    fields.labels = LabelKey::new(TEST_LABEL)
+        .ok()
+        .zip(LabelValue::new(vm.to_string()).ok())
+        .into_iter()
+        .collect();
+    (fields.ha, fields.copies, fields.restart) = (HaPolicy::Off, 1, RestartPolicy::Never);
+    (fields.start_delay_s, fields.start_paused, fields.priority) = (0, false, 0);
+    // Without a network, nobody can connect to a port. The guest's list of sockets shows whether it listens.
+    if let Some(ReadyWhen::Port(port)) = fields.ready_when {
+        let script = format!(
+            "cat /proc/net/tcp /proc/net/tcp6 | grep -Eq ':{:04X} 0+:0000 0A '",
+            port.get()
+        );
+        fields.ready_when = (fields.agent != AgentPolicy::None).then_some(ReadyWhen::Script(script));
+    }
+}
+
+fn drop_unknown_hosts(view: &ClusterView, fields: &mut VmSpecFields, notes: &mut Vec<String>) {
+    for hosts in [&mut fields.affinity.hosts, &mut fields.affinity.prefer_hosts] {
+        let gone = hosts.extract_if(.., |host| view.host_named(host.as_str()).is_none());
+        notes.extend(gone.map(|host| format!("its rule about host {host} is left out, because there is none")));
+    }
+}
+
+/// Refuses a new VM that collides with another one, or whose network is missing.
+pub fn check_free(view: &ClusterView, vm: VmId, spec: &VmSpec) -> Result<(), Rejection> {
+    let name = &spec.name;
+    let is_missing = |nic: &&plasmavmc_types::Nic| matches!(&nic.network, NicNetwork::Named(name) if !view.networks.contains_key(name));
+    let mut ports = spec.exposed_ports.iter().map(|exposed| exposed.port);
+    let message = if view.names.contains_key(name) {
+        format!("there is a VM {name} already: choose another name")
+    } else if view.vms.contains_key(&vm) {
+        format!(
+            "VM {} has the same id, {vm}, or is still being deleted",
+            view.vm_name(vm)
+        )
+    } else if let Some(port) = ports.find(|port| view.exposed_ports.contains_key(port)) {
+        format!("another VM has the exposed port {port} of VM {name}: free it, or choose another name")
+    } else if let Some(NicNetwork::Named(network)) = spec.nics.iter().find(is_missing).map(|nic| &nic.network) {
+        format!("VM {name} needs network {network}: 'plasmavmc network create {network}'")
+    } else {
+        return Ok(());
+    };
+    Err(refusal(Code::FailedPrecondition, "VM_COLLIDES", message))
+}
+
+/// The host for a VM that is not stored yet: the best one, or the one that is asked for.
+pub fn host_for(
+    view: &ClusterView,
+    heard: &Heard,
+    record: &VmRecord,
+    only: Option<HostId>,
+) -> Result<HostId, Rejection> {
+    let mut with_it = view.clone();
+    with_it.vms.entry(record.id()).or_default().record = Some(Stored::new(record.clone(), view.revision));
+    let (roll, loads) = (Roll::of(&with_it, heard), Loads::of(&with_it));
+    let asked = roll.ask(&loads, record.id());
+    let chosen = asked
+        .as_ref()
+        .and_then(|asked| asked.choose_where(|host| only.is_none_or(|only| only == host)));
+    chosen.map(|chosen| chosen.host).ok_or_else(|| {
+        let verdicts = asked.iter().flat_map(|asked| asked.verdicts());
+        let verdicts = verdicts.filter(|verdict| only.is_none_or(|only| only == verdict.host));
+        let each: Vec<String> = verdicts
+            .map(|it| format!("{}: {}", it.host_name, it.reasons.join(", ")))
+            .collect();
+        let message = format!("no host can run VM {}: {}", record.spec().name, each.join("; "));
+        refusal(Code::ResourceExhausted, "NO_HOST", message)
+    })
+}
+
+/// The number that a VM had, or else the first free one.
+pub fn number_for(view: &ClusterView, wanted: Option<VmNumber>) -> Option<VmNumber> {
+    let all = (FIRST_NUMBER..).map_while(|number| VmNumber::new(number).ok());
+    wanted
+        .into_iter()
+        .chain(all)
+        .find(|number| !view.numbers.contains_key(number))
+}
+
+/// Creates a VM on the host on which `job` has prepared its disks.
+pub fn create(view: &ClusterView, record: VmRecord, host: HostId, job: OperationId) -> Result<Transaction, Invalid> {
+    let vm = record.id();
+    let placement = Placement::first_in(view.settings().recovery.generation, host).unwrap_or(Placement::first(host));
+    let claim = VmStatus::claim(placement.incarnation, false, AttemptId::from_uuid(job.as_uuid()))?;
+    let status = VmStatus::new(VmStatusFields {
+        state: ObservedState::Stopped,
+        volumes: record.spec().own_volumes(),
+        since_ms: record.created_at_ms(),
+        ..claim.into()
+    })?;
+    let points = RestorePoints {
+        replacing: Some(job),
+        ..RestorePoints::default()
+    };
+    let write = Transaction::new()
+        .expect(Key::Session(host), view.revision_of(&Key::Session(host)))
+        .create_vm(record)
+        .create(Entry::Placement(vm, placement))
+        .create(Entry::Status(vm, status));
+    Ok(write.create(Entry::Points(vm, points)))
+}
+
+#[cfg(test)]
+mod tests;

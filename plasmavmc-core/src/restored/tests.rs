@@ -1,0 +1,68 @@
+use plasmavmc_types::{BackingImage, DiskFormat, HostName, ImageName, Nic};
+
+use super::*;
+use crate::points::tests::{disk, name};
+use crate::samples::{Cluster, host_id, operation_id, vm_id};
+use crate::visible::is_off;
+
+fn original() -> VmSpec {
+    let mut fields = VmSpecFields::new(VmName::new("web").unwrap(), 1, 64);
+    let (location, format) = (disk("image-gone").location, DiskFormat::Qcow2);
+    let root = Disk {
+        image: Some(ImageName::new("debian").unwrap()),
+        backing: vec![BackingImage { location, format }],
+        ..disk("root")
+    };
+    let device = Disk::new(
+        name("device"),
+        DiskLocation::File {
+            path: "/dev/sdb".into(),
+        },
+        8,
+    );
+    fields.disks = vec![root, device];
+    let mac = MacAddress::new([2, 0, 0, 0, 0, 1]).unwrap();
+    fields.nics = vec![Nic::new(name("eth"), mac, NicNetwork::User)];
+    fields.boot_order = vec![name("device"), name("root"), name("eth")];
+    fields.affinity.hosts = vec![HostName::new("gone").unwrap()];
+    fields.ready_when = Some(ReadyWhen::Port(80.try_into().unwrap()));
+    VmSpec::new(fields).unwrap()
+}
+
+fn restored(purpose: Purpose) -> VmSpec {
+    let (old, saved) = (original(), ["root".to_owned()].into());
+    let view = Cluster::of_hosts(1).view;
+    adapted(&view, (&old, &saved), (vm_id(9), &old.name), purpose)
+        .unwrap()
+        .spec
+}
+
+#[test]
+fn only_the_vm_itself_gets_its_addresses_and_its_devices() {
+    let (old, same, copy, test) = (
+        original(),
+        restored(Purpose::Same),
+        restored(Purpose::Copy),
+        restored(Purpose::Test),
+    );
+    assert_eq!((&same.nics, same.disks.len()), (&old.nics, 2));
+    assert!(same.disks[0].backing.is_empty() && same.affinity.hosts.is_empty());
+    assert!(copy.nics[0].mac != old.nics[0].mac && copy.disks.len() == 1);
+    assert!(test.nics.is_empty() && crate::backups::is_test(vm_id(9), &test));
+    assert!(matches!(&test.ready_when, Some(ReadyWhen::Script(script)) if script.contains(":0050 ")));
+}
+
+#[test]
+fn a_new_vm_is_stopped_on_its_host_and_waits_for_its_disks() {
+    let mut view = Cluster::of_hosts(2).view;
+    let spec = restored(Purpose::Copy);
+    let record = VmRecord::create(vm_id(9), number_for(&view, None).unwrap(), spec.clone()).unwrap();
+    let record = record.with_power(plasmavmc_types::PowerWanted::Off).unwrap();
+    check_free(&view, vm_id(9), &spec).unwrap();
+    let write = create(&view, record, host_id(2), operation_id(1)).unwrap();
+    assert!(write.unguarded().is_empty() && write.apply_to(&mut view, 900));
+    let home = crate::points::AtHome::of(&view, vm_id(9)).unwrap();
+    assert_eq!((home.host, home.disks().len()), (host_id(2), 1));
+    assert!(is_off(&view.vms[&vm_id(9)]) && crate::points::holds_back(&view, vm_id(9)).is_some());
+    assert!(check_free(&view, vm_id(8), &spec).is_err());
+}

@@ -1,0 +1,134 @@
+//! The files that a volume consists of.
+//!
+//! ```text
+//!   VOLUME               what the guest writes; its header names the newest sealed layer, if there is one
+//!   VOLUME.layer-TAG     a sealed layer; its header names the next one, or the image
+//!   VOLUME.overlay-TAG   about to become VOLUME, when that is sealed
+//!   VOLUME.next-TAG      about to replace VOLUME
+//! ```
+//! The headers are the only record of the chain, so that one rename changes it. Only the tag in a header counts: it
+//! can lead to no file but a layer of the same volume.
+//!
+//! All functions here access a pool, so they may hang with its storage.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use super::backing_name;
+use crate::argv::Layer;
+
+pub const LAYER: &str = ".layer-";
+pub const OVERLAY: &str = ".overlay-";
+pub const NEXT: &str = ".next-";
+/// A header that leads back to itself ends here.
+pub const MAX_LAYERS: usize = 64;
+const TAG_BYTES: std::ops::RangeInclusive<usize> = 32..=33;
+
+/// The path of another file of a volume. `kind` is one of the constants of this module.
+pub fn beside(volume: &Path, kind: &str, tag: &str) -> PathBuf {
+    let mut name = volume.as_os_str().to_owned();
+    name.push(format!("{kind}{tag}"));
+    name.into()
+}
+
+/// The tag in the name of such a file.
+pub fn tag_in<'a>(path: &'a Path, kind: &str) -> Option<&'a str> {
+    let (_, tag) = path.to_str()?.rsplit_once(kind)?;
+    is_tag(tag).then_some(tag)
+}
+
+pub fn is_tag(text: &str) -> bool {
+    TAG_BYTES.contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphanumeric())
+}
+
+/// The volume itself, and then its sealed layers, newest first.
+pub fn read(volume: &Path) -> io::Result<Vec<Layer>> {
+    let mut layers = Vec::new();
+    let mut path = volume.to_owned();
+    while layers.len() < MAX_LAYERS {
+        let named = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
+        let found = path.symlink_metadata().map_err(named)?;
+        if !found.is_file() {
+            return Err(named(io::Error::other("it is not a plain file")));
+        }
+        let below = backing_name(&path).map_err(named)?.map(PathBuf::from);
+        let inode = found.ino();
+        layers.push(Layer { path, inode });
+        match below.as_deref().and_then(|below| tag_in(below, LAYER)) {
+            Some(tag) => path = beside(volume, LAYER, tag),
+            None => return Ok(layers),
+        }
+    }
+    Err(io::Error::other(format!("it has more than {MAX_LAYERS} layers")))
+}
+
+/// The files of one kind that a volume has, whether its chain uses them or not.
+pub fn list(volume: &Path, kind: &str) -> io::Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(volume.parent().unwrap_or(volume))? {
+        let path = entry?.path();
+        if tag_in(&path, kind).is_some_and(|tag| beside(volume, kind, tag) == path) {
+            found.push(path);
+        }
+    }
+    Ok(found)
+}
+
+/// The space that a volume takes, with its layers.
+pub fn used_bytes(volume: &Path) -> io::Result<u64> {
+    let own = volume.metadata()?.blocks();
+    let layers = read(volume).unwrap_or_default().into_iter().skip(1);
+    let blocks = layers.filter_map(|layer| Some(layer.path.metadata().ok()?.blocks()));
+    Ok((own + blocks.sum::<u64>()).saturating_mul(512))
+}
+
+/// Renames a file, durably.
+pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    fs::rename(from, to)?;
+    sync_beside(to)
+}
+
+pub fn sync_beside(file: &Path) -> io::Result<()> {
+    File::open(file.parent().unwrap_or(file))?.sync_all()
+}
+
+/// Removes a file, unless somebody else has.
+pub fn remove(file: &Path) -> io::Result<()> {
+    match fs::remove_file(file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}
+
+/// Removes the layers of a volume that is gone.
+pub fn remove_all(volume: &Path) -> io::Result<()> {
+    let all = [LAYER, OVERLAY, NEXT].map(|kind| list(volume, kind));
+    all.into_iter()
+        .try_for_each(|files| files?.iter().try_for_each(|file| remove(file)))
+}
+
+/// Removes what a chain no longer uses, or never did.
+pub fn remove_unused(volume: &Path) -> io::Result<()> {
+    // First, so that a host that has stalled in the middle of a seal cannot put an overlay on a layer that is gone.
+    list(volume, OVERLAY)?.iter().try_for_each(|file| remove(file))?;
+    let (all, used) = (list(volume, LAYER)?, read(volume)?);
+    let mut unused = all.iter().filter(|file| !used.iter().any(|layer| layer.path == **file));
+    unused.try_for_each(|file| remove(file))
+}
+
+/// Gives a volume another name with `rename`. Its layers have both names meanwhile, so a crash loses none.
+pub fn rename_volume(from: &Path, to: &Path, rename: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    let layers = list(from, LAYER)?;
+    for layer in &layers {
+        match fs::hard_link(layer, beside(to, LAYER, tag_in(layer, LAYER).unwrap_or_default())) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+            _ => {}
+        }
+    }
+    sync_beside(to)?;
+    rename()?;
+    sync_beside(to)?;
+    layers.iter().try_for_each(|layer| remove(layer))
+}

@@ -1,0 +1,329 @@
+//! Brings the disks of a backup back: to its VM, to a new one, or to one that only shows that the guest boots.
+//!
+//! Must never: stop a VM or touch its disks before the whole backup has been read and written.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use plasmavmc_backup::{BackupError, Frame, Request, Saved, Worker};
+use plasmavmc_core::code::Code;
+use plasmavmc_core::points::{self, AtHome};
+use plasmavmc_core::restored::{self, Purpose};
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_proto::api::{self, RestoreBackupRequest};
+use plasmavmc_types::{
+    AgentHealth, AgentPolicy, BackupState, BootedBackup, Disk, DiskWork, Generation, HostId, LastBackup, ObservedState,
+    OperationKind, PowerWanted, ShortName, Task, VmId, VmName, VmNumber, VmRecord, VmRecordParts, VmSpec,
+};
+use tokio::time::timeout;
+use uuid::Uuid;
+
+use super::backups::{SHORT_ID, edit_state};
+use super::jobs::{self, Running, commit_for, order};
+use super::{disks_of, mib, refused, settings, targets, worker};
+use crate::api::requests::Asked;
+use crate::api::{ApiError, Backend, find_host};
+use crate::clock::wall_ms;
+use crate::host_agent::disks::{DisksError, Staging};
+
+/// From a forced stop until the copies of the disks say that nothing runs.
+const OFF_WITHIN: Duration = Duration::from_secs(60);
+/// A guest without its network waits for that for some minutes, and may check its file systems.
+const BOOTS_WITHIN: Duration = Duration::from_secs(900);
+
+/// All of a backup but the content of its disks.
+pub async fn describe(backend: &Backend, target: &str, id: &str) -> Result<(ShortName, Saved), ApiError> {
+    backend.catch_up().await?;
+    let (target, _) = backend.cache.read(|view| targets::find(view, target))?;
+    let (_, saved) = open(backend, &target, id, false).await?;
+    Ok((target, saved))
+}
+
+async fn open(backend: &Backend, target: &ShortName, id: &str, with_disks: bool) -> Result<(Worker, Saved), ApiError> {
+    if id.is_empty() {
+        return Err(BackupError::NoBackup("without an id".to_owned()).into());
+    }
+    let id = id.to_owned();
+    let mut reader = worker(&targets::repository(backend, target)?, Request::Read { id, with_disks }).await?;
+    let saved = reader.saved().await?;
+    Ok((reader, saved))
+}
+
+/// A VM that is about to be created, switched off.
+pub fn new_record(view: &ClusterView, id: VmId, spec: VmSpec, number: Option<VmNumber>) -> Result<VmRecord, ApiError> {
+    restored::check_free(view, id, &spec)?;
+    let number =
+        restored::number_for(view, number).ok_or_else(|| ApiError::Internal("every vmid is taken".to_owned()))?;
+    Ok(VmRecord::from_parts(VmRecordParts {
+        id,
+        number,
+        spec,
+        power: PowerWanted::Off,
+        generation: Generation::FIRST,
+        deleted: false,
+        keeps_disks: false,
+        created_at_ms: wall_ms(),
+    })?)
+}
+
+/// The VM that a backup gives in this cluster, and what is different about it.
+fn recreated(
+    view: &ClusterView,
+    saved: &Saved,
+    vm: (VmId, &VmName),
+    purpose: Purpose,
+) -> Result<(VmRecord, Vec<String>), ApiError> {
+    let old = settings::record_in(saved)?;
+    let disks: BTreeSet<String> = saved.sizes.keys().cloned().collect();
+    let adapted = restored::adapted(view, (old.spec(), &disks), vm, purpose)?;
+    let number = (purpose == Purpose::Same).then_some(old.number());
+    Ok((new_record(view, vm.0, adapted.spec, number)?, adapted.notes))
+}
+
+fn purpose_of(saved: &Saved, vm: VmId) -> Purpose {
+    if saved.backup.vm == vm {
+        Purpose::Same
+    } else {
+        Purpose::Copy
+    }
+}
+
+/// Refuses a backup whose disks the VM no longer has, or has smaller.
+fn check_fit(home: &AtHome<'_>, saved: &Saved) -> Result<(), ApiError> {
+    let disks = home.disks();
+    let fits = |name: &str, size_bytes: u64| {
+        disks
+            .iter()
+            .any(|disk| disk.name.as_str() == name && disk.size_mb << 20 >= size_bytes)
+    };
+    match saved.sizes.iter().find(|(name, size_bytes)| !fits(name, **size_bytes)) {
+        None => Ok(()),
+        Some((name, size_bytes)) => {
+            let (vm, size) = (&home.record.value.spec().name, mib(*size_bytes));
+            let message =
+                format!("the backup has a disk {name} of {size}, which VM {vm} no longer has: restore it as a new VM");
+            Err(refused(Code::FailedPrecondition, "DISKS_DIFFER", message))
+        }
+    }
+}
+
+pub async fn begin(backend: &Backend, mut request: RestoreBackupRequest) -> Result<api::Operation, ApiError> {
+    let asked = Asked::new("RestoreBackup", &std::mem::take(&mut request.request_id), &request)?;
+    let (target, saved) = describe(backend, &request.target, &request.id).await?;
+    let (vm, name) = match request.new_name.as_str() {
+        "" => (saved.backup.vm, VmName::new(saved.backup.name.as_str())?),
+        name => (VmId::from_uuid(Uuid::new_v4()), VmName::new(name)?),
+    };
+    let heard = backend.look(|_, heard| heard.clone());
+    let choose = |view: &ClusterView| {
+        let (target, backup) = (target.clone(), saved.backup.id.clone());
+        if view.vms.contains_key(&vm) {
+            check_fit(&AtHome::of(view, vm)?, &saved)?;
+            return Ok((
+                jobs::task_of(view, vm, DiskWork::Restore { target, backup })?,
+                backend.host,
+            ));
+        }
+        let (record, _) = recreated(view, &saved, (vm, &name), purpose_of(&saved, vm))?;
+        let only = (!request.host.is_empty())
+            .then(|| find_host(view, &request.host))
+            .transpose()?;
+        let (name, start) = (name.clone(), request.start);
+        let work = DiskWork::Recreate { target, backup, start };
+        Ok((
+            Task::Disks { vm, name, work },
+            restored::host_for(view, &heard, &record, only)?,
+        ))
+    };
+    jobs::begin(backend, &asked, choose).await
+}
+
+/// Writes the disks and the small files of a backup beside those of a VM.
+async fn stage(job: &Running, (mut reader, saved): (Worker, &Saved), vm: (VmId, &VmSpec)) -> Result<(), ApiError> {
+    let is_saved = |disk: &Disk| saved.sizes.contains_key(disk.name.as_str());
+    let mut staging: Staging = disks_of(&job.place)?
+        .stage(vm, job.id, is_saved, saved.backup.data_bytes)
+        .await?;
+    job.step(
+        format!("reads backup {}", &saved.backup.id[..SHORT_ID]),
+        saved.backup.data_bytes,
+    );
+    let mut disk = String::new();
+    loop {
+        match reader.receive().await? {
+            (Frame::Disk { name, .. }, _) => disk = name,
+            (Frame::Block(start), data) => {
+                staging.write(&disk, start, &data).await?;
+                job.advance(data.len());
+            }
+            (Frame::Done, _) => return Ok(staging.finish(saved.files.clone()).await?),
+            (other, _) => return Err(BackupError::Worker(format!("{other:?} was not expected")).into()),
+        }
+    }
+}
+
+pub async fn in_place(job: &Running, vm: VmId, target: &ShortName, backup: &str) -> Result<String, ApiError> {
+    let (reader, saved) = open(job.backend(), target, backup, true).await?;
+    let spec = job.backend().cache.read(|view| {
+        let home = AtHome::of(view, vm)?;
+        check_fit(&home, &saved).map(|()| home.record.value.spec().clone())
+    })?;
+    stage(job, (reader, &saved), (vm, &spec)).await?;
+    let started = replace_disks(job, vm, |_| Ok(0)).await?;
+    let newer = spec
+        .written_disks()
+        .filter(|disk| !saved.sizes.contains_key(disk.name.as_str()));
+    let newer = newer.map(|disk| format!("disk {} is not in the backup, and stays as it is", disk.name));
+    Ok(std::iter::once(started).chain(newer).collect::<Vec<_>>().join("; "))
+}
+
+/// Switches a VM off, gives it the files that the job has prepared, and starts it again if it was on. `snapshots` says
+/// how many of its snapshots stay.
+pub async fn replace_disks(
+    job: &Running,
+    vm: VmId,
+    snapshots: impl Fn(&ClusterView) -> Result<usize, ApiError> + Send + Sync + 'static,
+) -> Result<String, ApiError> {
+    job.step("replaces its disks", 0);
+    let (place, id) = (Arc::clone(&job.place), job.id);
+    // The VM must not stay off, and a job that has replaced the disks must not count as cancelled.
+    job.finish_anyway();
+    let replaces = tokio::spawn(async move {
+        let (backend, disks) = (&place.backend, disks_of(&place)?);
+        let decide =
+            |view: &ClusterView| Ok::<_, ApiError>(disks.at_home(view, vm)?.replace(id, snapshots(view)?, wall_ms()));
+        backend.catch_up().await?;
+        let is_on =
+            |view: &ClusterView| Ok::<_, ApiError>(AtHome::of(view, vm)?.record.value.power() == PowerWanted::On);
+        let was_on = backend.cache.read(|view| decide(view).and_then(|_| is_on(view)))?;
+        let replaced = async {
+            if was_on {
+                order(backend, vm, OperationKind::Stop { force: true }, true).await?;
+            }
+            // If it is not off by then, the commit says so.
+            let _ = timeout(OFF_WITHIN, backend.wait_for(|view| decide(view).transpose())).await;
+            commit_for(backend, id, |view| {
+                decide(view)?.ok_or_else(|| DisksError::Unsteady.into())
+            })
+            .await?;
+            Ok::<_, ApiError>(disks.finish_replacement(vm).await?)
+        };
+        let replaced = replaced.await;
+        match was_on {
+            true => replaced
+                .and(order(backend, vm, OperationKind::Start, false).await)
+                .map(|()| "the VM starts again"),
+            false => replaced.map(|()| "the VM stays off"),
+        }
+    });
+    Ok(replaces
+        .await
+        .map_err(|stopped| ApiError::Internal(stopped.to_string()))??
+        .to_owned())
+}
+
+/// Stores a new VM whose disks the job has prepared on this host.
+pub async fn create(
+    job: &Running,
+    start: bool,
+    record: impl Fn(&ClusterView) -> Result<VmRecord, ApiError>,
+) -> Result<(), ApiError> {
+    let (backend, vm) = (job.backend(), job.backend().cache.read(&record)?.id());
+    job.commit(|view| Ok(restored::create(view, record(view)?, backend.host, job.id)?))
+        .await?;
+    disks_of(&job.place)?.finish_replacement(vm).await?;
+    if start {
+        order(backend, vm, OperationKind::Start, false).await
+    } else {
+        Ok(())
+    }
+}
+
+/// Makes a VM from a backup. Returns what is different about it.
+async fn recreate(
+    job: &Running,
+    opened: (Worker, &Saved),
+    (vm, name): (VmId, &VmName),
+    (purpose, start): (Purpose, bool),
+) -> Result<Vec<String>, ApiError> {
+    let (backend, saved): (&Backend, &Saved) = (job.backend(), opened.1);
+    let (first, notes) = backend.cache.read(|view| recreated(view, saved, (vm, name), purpose))?;
+    let here: Option<HostId> = Some(backend.host);
+    backend.look(|view, heard| restored::host_for(view, heard, &first, here))?;
+    stage(job, opened, (vm, first.spec())).await?;
+    // Addresses and numbers may have been taken meanwhile. The disks have to be those that were written.
+    let record = |view: &ClusterView| {
+        let (record, _) = recreated(view, saved, (vm, name), purpose)?;
+        (record.spec().disks == first.spec().disks)
+            .then_some(record)
+            .ok_or_else(|| DisksError::Unsteady.into())
+    };
+    create(job, start, record).await.map(|()| notes)
+}
+
+pub async fn anew(
+    job: &Running,
+    vm: (VmId, &VmName),
+    (target, backup): (&ShortName, &str),
+    start: bool,
+) -> Result<String, ApiError> {
+    let (reader, saved) = open(job.backend(), target, backup, true).await?;
+    let mut told = recreate(job, (reader, &saved), vm, (purpose_of(&saved, vm.0), start)).await?;
+    told.insert(0, if start { "the VM starts" } else { "the VM stays off" }.to_owned());
+    Ok(told.join("; "))
+}
+
+pub fn last_backup(view: &ClusterView, vm: VmId, target: &ShortName) -> Result<LastBackup, ApiError> {
+    let mut states: BTreeMap<ShortName, BackupState> = points::of(view, vm).backups;
+    states.remove(target).and_then(|state| state.last).ok_or_else(|| {
+        let vm = view.vm_name(vm);
+        let message = format!("VM {vm} has no backup in {target} yet: 'plasmavmc backup create {vm}'");
+        refused(Code::FailedPrecondition, "BACKUP_NOT_FOUND", message)
+    })
+}
+
+/// The VM of the test is deleted once the job has ended, however it ends.
+pub async fn test(job: &Running, vm: VmId, target: &ShortName) -> Result<String, ApiError> {
+    let backend = job.backend();
+    let failed = |why: String| refused(Code::FailedPrecondition, "NOT_BOOTED", why);
+    let last = backend.cache.read(|view| last_backup(view, vm, target))?;
+    let (reader, saved) = open(backend, target, &last.id, true).await?;
+    if settings::record_in(&saved)?.spec().agent == AgentPolicy::None {
+        return Err(failed(
+            "the VM has no guest agent, which would show that it boots".to_owned(),
+        ));
+    }
+    let copy = VmId::from_uuid(job.id.as_uuid());
+    let name = VmName::new(format!("backup-test-{}", &points::tag(job.id)[..SHORT_ID]))?;
+    recreate(job, (reader, &saved), (copy, &name), (Purpose::Test, true)).await?;
+    job.step(format!("boots it as VM {name}, without a network"), 0);
+    let outcome = |view: &ClusterView| {
+        let Some(known) = view.vms.get(&copy) else {
+            return Some(Err(failed(format!("VM {name} was deleted"))));
+        };
+        let (spec, status) = (known.record.as_ref()?.value.spec(), &known.status.as_ref()?.value);
+        match (&status.state, &spec.ready_when) {
+            (ObservedState::Failed { reason }, _) => Some(Err(failed(reason.clone()))),
+            (_, Some(_)) => status.ready_since_ms.map(|_| Ok("it became ready")),
+            (_, None) => (status.agent == AgentHealth::Responding).then_some(Ok("its guest agent answered")),
+        }
+    };
+    let late = || {
+        failed(format!(
+            "its guest agent did not answer, or it was not ready, within {} s",
+            BOOTS_WITHIN.as_secs()
+        ))
+    };
+    let how = timeout(BOOTS_WITHIN, backend.wait_for(outcome))
+        .await
+        .map_err(|_| late())???;
+    let booted = BootedBackup {
+        id: last.id.clone(),
+        created_at_ms: last.created_at_ms,
+        tested_at_ms: wall_ms(),
+    };
+    let note = |state: &mut BackupState| (state.booted, state.test_failure) = (Some(booted.clone()), None);
+    job.commit(|view| Ok(edit_state(view, vm, target, note))).await?;
+    Ok(format!("backup {} boots: {how}", &last.id[..SHORT_ID]))
+}

@@ -1,0 +1,217 @@
+//! The layers of the disks on this host, for snapshots and backups. [`plasmavmc_core::points`] has the rules.
+//!
+//! ```text
+//!   seal      all disks of a VM at one moment, with its replicas; reads what is sealed
+//!   stage     prepares files that replace disks, and gives them their names once that is committed
+//!   tidy      merges layers that nobody keeps, and finishes what a server has left
+//!   ship      gives a new replica the sealed layers
+//! ```
+//! Must never: change the files of a VM without its turn, or on a view that may be old.
+
+mod seal;
+pub(super) mod ship;
+mod stage;
+mod tidy;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use chainfire::kv::{Consistency, Kv, KvError};
+use plasmavmc_core::lifecycle::Rejection;
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_kvm::argv::{Layer, Placed};
+use plasmavmc_kvm::image::{ImageError, layers};
+use plasmavmc_kvm::layers::{LayerError, on_disk};
+use plasmavmc_kvm::machine::MachineError;
+use plasmavmc_kvm::qmp::{ConnectError, QmpError};
+use plasmavmc_kvm::refused::Refused;
+use plasmavmc_storage::content::Programs;
+use plasmavmc_storage::replica::{ReplicaError, StorageDaemon};
+use plasmavmc_types::{Disk, Generation, HostId, PoolName, VmId, VmSpec};
+use rustls::ClientConfig;
+
+pub use seal::{Sealed, SealedDisk};
+pub use stage::{Staging, UEFI_VARS};
+
+use super::console::ConsoleHub;
+use super::prepare::{Provisioner, Start, StartError};
+use super::storage;
+use crate::store::{Cache, CacheError, Key, Transaction, WriteError, commit, row};
+
+const SEEN_WITHIN: Duration = Duration::from_secs(5);
+const TRIES: u32 = 8;
+
+#[derive(Debug, thiserror::Error)]
+pub enum DisksError {
+    #[error("{}", .0.message)]
+    Rejected(Rejection),
+    #[error("the VM starts, stops or moves right now: try again in a moment")]
+    Unsteady,
+    #[error("host {here} does not have this snapshot of disk {disk}: 'plasmavmc vm snapshot list' shows who has it")]
+    NoLayer { here: String, disk: String },
+    #[error("pool {0} {1}")]
+    NoRoom(PoolName, String),
+    #[error("{} exists: delete it with 'plasmavmc volume delete', or choose another name for the VM", .0.display())]
+    Exists(PathBuf),
+    #[error("there is no disk {0}")]
+    NoDisk(String),
+    #[error("{0}")]
+    Peer(String),
+    #[error(transparent)]
+    Start(#[from] StartError),
+    #[error(transparent)]
+    Layers(#[from] LayerError),
+    #[error(transparent)]
+    Image(#[from] ImageError),
+    #[error(transparent)]
+    Refused(#[from] Refused),
+    #[error(transparent)]
+    Content(#[from] ReplicaError),
+    #[error(transparent)]
+    Machine(#[from] MachineError),
+    #[error(transparent)]
+    Connect(#[from] ConnectError),
+    #[error(transparent)]
+    Qmp(#[from] QmpError),
+    #[error(transparent)]
+    Kv(#[from] KvError),
+    #[error(transparent)]
+    Write(#[from] WriteError),
+    #[error(transparent)]
+    Cache(#[from] CacheError),
+    #[error("the files of the disks cannot be read or written")]
+    Io(#[from] io::Error),
+}
+
+impl From<Rejection> for DisksError {
+    fn from(rejection: Rejection) -> Self {
+        Self::Rejected(rejection)
+    }
+}
+
+/// Clones share everything.
+#[derive(Debug, Clone)]
+pub struct Disks {
+    pub(super) host: HostId,
+    pub(super) kv: Arc<dyn Kv>,
+    pub(super) provisioner: Arc<Provisioner>,
+    pub(super) machines: ConsoleHub,
+    pub(super) tls: Arc<ClientConfig>,
+}
+
+/// Where the files of one VM are on this host.
+#[derive(Debug, Clone)]
+struct Place(Placed);
+
+impl Place {
+    /// Fails unless the pools of the VM are mounted and answer.
+    async fn of(provisioner: &Provisioner, id: VmId, spec: &VmSpec) -> Result<Self, DisksError> {
+        let places = storage::below(spec, provisioner.pools());
+        provisioner.storage.answers(&places).await.map_err(StartError::from)?;
+        let start = Start {
+            id,
+            attempt: plasmavmc_types::AttemptId::from_uuid(id.as_uuid()),
+            leased: None,
+            generation: Generation::FIRST,
+            spec: spec.clone(),
+            made: spec.own_volumes(),
+        };
+        Ok(Self(provisioner.place(&start).await?))
+    }
+
+    fn volume(&self, disk: &Disk) -> Result<PathBuf, Refused> {
+        Ok(self.0.resolve("disk", &disk.location)?.0.to_owned())
+    }
+
+    async fn layers(&self, disk: &Disk) -> Result<Vec<Layer>, DisksError> {
+        let volume = self.volume(disk)?;
+        Ok(on_disk(move || layers::read(&volume)).await?)
+    }
+}
+
+fn tag_of(layer: &Layer) -> &str {
+    layers::tag_in(&layer.path, layers::LAYER).unwrap_or_default()
+}
+
+/// The disks that a VM writes, and that are volumes.
+fn own_disks(spec: &VmSpec) -> impl Iterator<Item = &Disk> {
+    spec.disks.iter().filter(|disk| disk.own_volume().is_some())
+}
+
+fn spec_of(view: &ClusterView, vm: VmId) -> Result<VmSpec, DisksError> {
+    let record = view.vms.get(&vm).and_then(|vm| vm.record.as_ref());
+    Ok(record.ok_or(DisksError::Unsteady)?.value.spec().clone())
+}
+
+impl Disks {
+    fn cache(&self) -> &Cache {
+        &self.provisioner.cache
+    }
+
+    fn programs(&self) -> Programs {
+        Programs {
+            qemu_img: self.provisioner.qemu_img.clone(),
+            daemon: StorageDaemon {
+                user: self.provisioner.kvm.run_as.as_ref().map(|user| (user.uid, user.gid)),
+                ..StorageDaemon::default()
+            },
+        }
+    }
+
+    async fn catch_up(&self) -> Result<(), DisksError> {
+        let answer = self.kv.get(row(&Key::CONFIG), Consistency::Linearizable).await?;
+        Ok(self.cache().reached(answer.revision, SEEN_WITHIN).await?)
+    }
+
+    /// Commits what `decide` makes of the current data, if anything.
+    async fn change(
+        &self,
+        decide: impl Fn(&ClusterView) -> Result<Option<Transaction>, DisksError>,
+    ) -> Result<(), DisksError> {
+        for _ in 0..TRIES {
+            self.catch_up().await?;
+            let Some(write) = self.cache().read(&decide)? else {
+                return Ok(());
+            };
+            match commit(&*self.kv, write).await {
+                Err(WriteError::Raced) => {}
+                committed => return Ok(self.cache().reached(committed?.revision, SEEN_WITHIN).await?),
+            }
+        }
+        Err(WriteError::Raced.into())
+    }
+
+    /// The names of the snapshots of a VM that this host has.
+    pub async fn snapshots(&self, vm: VmId) -> Result<Vec<String>, DisksError> {
+        self.catch_up().await?;
+        let (spec, points) = self
+            .cache()
+            .read(|view| (spec_of(view, vm), plasmavmc_core::points::of(view, vm)));
+        let (spec, mut snapshots) = (spec?, points.snapshots);
+        let place = Place::of(&self.provisioner, vm, &spec).await?;
+        for disk in own_disks(&spec) {
+            // A merge may rename a layer at this moment.
+            let layers = match place.layers(disk).await {
+                Ok(layers) => layers,
+                Err(_) => place.layers(disk).await.unwrap_or_default(),
+            };
+            let tags: BTreeSet<&str> = layers.iter().map(tag_of).collect();
+            snapshots.retain(|snapshot| {
+                let is_part = disk
+                    .own_volume()
+                    .is_some_and(|volume| snapshot.volumes.contains(&volume));
+                !is_part
+                    || plasmavmc_core::points::tags_of(snapshot)
+                        .iter()
+                        .any(|tag| tags.contains(tag.as_str()))
+            });
+        }
+        Ok(snapshots
+            .into_iter()
+            .map(|snapshot| snapshot.name.to_string())
+            .collect())
+    }
+}

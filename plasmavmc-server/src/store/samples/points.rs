@@ -1,0 +1,84 @@
+//! Samples of what is stored about snapshots and backups.
+
+use plasmavmc_types::{
+    BackupFailure, BackupPlan, BackupState, BackupTarget, BootedBackup, Consistency, Keep, LastBackup, OperationId,
+    Repository, RestorePoints, ShortName, Snapshot, Volume,
+};
+
+pub fn name(text: &str) -> ShortName {
+    ShortName::new(text).unwrap()
+}
+
+pub fn of_vm() -> RestorePoints {
+    let job = OperationId::from_uuid(uuid::Uuid::from_u128(5));
+    let snapshot = Snapshot {
+        name: name("before"),
+        description: "d".to_owned(),
+        job,
+        created_at_ms: 1,
+        consistency: Consistency::Frozen,
+        volumes: vec![Volume {
+            pool: "default".parse().unwrap(),
+            volume: name("root"),
+        }],
+        on_replicas: true,
+    };
+    let (id, created_at_ms) = ("ab".to_owned(), 2);
+    let state = BackupState {
+        last: Some(LastBackup {
+            id: id.clone(),
+            created_at_ms,
+            job,
+            volumes: [("root".to_owned(), snapshot.volumes[0].clone())].into(),
+        }),
+        failure: Some(BackupFailure {
+            at_ms: 3,
+            text: "full".to_owned(),
+        }),
+        booted: Some(BootedBackup {
+            id,
+            created_at_ms,
+            tested_at_ms: 4,
+        }),
+        test_failure: None,
+    };
+    RestorePoints {
+        snapshots: vec![snapshot],
+        backups: [(name("nas"), state)].into(),
+        sealing: None,
+        replacing: Some(job),
+    }
+}
+
+pub fn target() -> BackupTarget {
+    BackupTarget {
+        repository: Repository {
+            url: "/mnt".to_owned(),
+            key: "k".to_owned(),
+            credentials: [("region".to_owned(), "eu".to_owned())].into(),
+        },
+        is_append_only: true,
+        is_key_confirmed: false,
+        pruned_at_ms: 1,
+        problem: "p".to_owned(),
+    }
+}
+
+pub fn plan() -> BackupPlan {
+    BackupPlan {
+        target: name("nas"),
+        vms: vec!["web".parse().unwrap()],
+        labels: [("env".parse().unwrap(), "prod".parse().unwrap())].into(),
+        every_s: 60.try_into().unwrap(),
+        at_s: 2,
+        keep: Keep {
+            last: 1,
+            daily: 2,
+            weekly: 3,
+            monthly: 4,
+            yearly: 5,
+        },
+        test_every_s: None,
+        at_once: 2.try_into().unwrap(),
+    }
+}

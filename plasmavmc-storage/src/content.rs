@@ -1,0 +1,223 @@
+//! Reads and writes what a guest sees of a disk, in blocks, and leaves out what is empty or has not changed.
+//!
+//! Must never: leave out a block that may differ.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
+
+use plasmavmc_kvm::argv::Placed;
+use plasmavmc_kvm::image::{QemuImg, described};
+use plasmavmc_types::{Disk, DiskAio, DiskCache, DiskDiscard};
+use serde::Deserialize;
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::Command;
+use tokio::time::timeout;
+
+use crate::import::read_complaint;
+use crate::replica::{self, ReplicaError, Served, StorageDaemon};
+
+/// Disks are read in blocks of this size, which begin at its multiples.
+pub const BLOCK_BYTES: u64 = 4 << 20;
+/// What a qcow2 image allocates at once.
+const CLUSTER_BYTES: usize = 64 * 1024;
+/// It reads the metadata of all layers.
+const MAP_WITHIN: Duration = Duration::from_secs(1800);
+
+/// One line of `qemu-img map`.
+#[derive(Debug, Deserialize)]
+struct Extent {
+    start: u64,
+    length: u64,
+    /// Which layer has it; 0 is the newest.
+    depth: usize,
+    zero: bool,
+}
+
+pub fn is_zero(data: &[u8]) -> bool {
+    const ZEROS: [u8; 4096] = [0; 4096];
+    data.chunks(ZEROS.len()).all(|part| *part == ZEROS[..part.len()])
+}
+
+/// The size of a disk, and the starts of its blocks that have data. With `newest`, of those that were written in so
+/// many of the newest layers.
+async fn map(qemu_img: &QemuImg, node: &str, newest: Option<usize>) -> io::Result<(u64, BTreeSet<u64>)> {
+    let mut command = Command::new(qemu_img.program());
+    command.args(["map", "--output=json", node]).kill_on_drop(true);
+    let mut child = command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()?;
+    let mut lines = BufReader::new(child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?).lines();
+    let (mut end, mut blocks) = (0, BTreeSet::new());
+    while let Some(line) = lines.next_line().await? {
+        let extent: Extent = serde_json::from_str(line.trim_matches(['[', ']', ',']))?;
+        if extent.start != end {
+            return Err(io::Error::other("qemu-img has left out a part of the disk"));
+        }
+        end += extent.length;
+        if newest.map_or(!extent.zero, |newest| extent.depth < newest) {
+            blocks.extend((extent.start - extent.start % BLOCK_BYTES..end).step_by(BLOCK_BYTES as usize));
+        }
+    }
+    let complaint = read_complaint(child.stderr.take()).await?;
+    match child.wait().await?.success() {
+        true => Ok((end, blocks)),
+        false => Err(io::Error::other(complaint)),
+    }
+}
+
+/// The programs that read and write disks.
+#[derive(Debug, Clone)]
+pub struct Programs {
+    pub qemu_img: QemuImg,
+    pub daemon: StorageDaemon,
+}
+
+/// A disk whose files do not change.
+#[derive(Debug)]
+pub struct Reader {
+    served: Served,
+    path: PathBuf,
+    blocks: BTreeSet<u64>,
+}
+
+/// A new disk.
+#[derive(Debug)]
+pub struct Writer {
+    served: Served,
+    path: PathBuf,
+    /// Blocks in which the disk's image has data, and that were not written yet.
+    inherited: BTreeSet<u64>,
+}
+
+impl Programs {
+    async fn open(
+        &self,
+        disk: &Disk,
+        placed: &Placed,
+        newest: Option<usize>,
+    ) -> Result<(Served, PathBuf, BTreeSet<u64>), ReplicaError> {
+        let field = format!("disks[{}]", disk.name);
+        let path = placed.resolve(&field, &disk.location)?.0.to_owned();
+        let mapped = timeout(
+            MAP_WITHIN,
+            map(&self.qemu_img, &described(&field, disk, placed)?, newest),
+        )
+        .await;
+        let mapped = mapped.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        let (size_bytes, blocks) = mapped.map_err(ReplicaError::io("read", &path))?;
+        let served = self.daemon.serve(disk, placed, !disk.read_only).await?;
+        match served.content.size_bytes == size_bytes {
+            true => Ok((served, path, blocks)),
+            false => Err(ReplicaError::io("read", &path)(io::Error::other(
+                "its size has changed",
+            ))),
+        }
+    }
+
+    /// Opens sealed layers. `newest`: only what so many of the newest ones have changed is of interest.
+    pub async fn read(&self, disk: &Disk, placed: &Placed, newest: Option<usize>) -> Result<Reader, ReplicaError> {
+        let disk = Disk {
+            read_only: true,
+            ..disk.clone()
+        };
+        let (served, path, blocks) = self.open(&disk, placed, newest).await?;
+        Ok(Reader { served, path, blocks })
+    }
+
+    /// Creates the file of a disk, which has only zeros once it is finished, apart from what is written.
+    pub async fn create(&self, disk: &Disk, placed: &Placed) -> Result<Writer, ReplicaError> {
+        replica::create(&self.qemu_img, disk, placed).await?;
+        let disk = Disk {
+            // With the guest's own mode, a flush may do nothing, or every write may wait for one.
+            cache: if disk.cache.is_direct() {
+                DiskCache::None
+            } else {
+                DiskCache::Writeback
+            },
+            aio: DiskAio::Threads,
+            discard: DiskDiscard::Unmap,
+            ..disk.clone()
+        };
+        let (served, path, inherited) = self.open(&disk, placed, None).await?;
+        Ok(Writer {
+            served,
+            path,
+            inherited,
+        })
+    }
+}
+
+fn block_length(size_bytes: u64, start: u64) -> usize {
+    size_bytes.saturating_sub(start).min(BLOCK_BYTES) as usize
+}
+
+impl Reader {
+    pub fn size_bytes(&self) -> u64 {
+        self.served.content.size_bytes
+    }
+
+    /// How much is left to read.
+    pub fn left_bytes(&self) -> u64 {
+        let lengths = self
+            .blocks
+            .iter()
+            .map(|start| block_length(self.size_bytes(), *start) as u64);
+        lengths.sum()
+    }
+
+    /// The next block, and where it begins.
+    pub async fn next(&mut self) -> Result<Option<(u64, Vec<u8>)>, ReplicaError> {
+        let Some(start) = self.blocks.pop_first() else {
+            return Ok(None);
+        };
+        let mut block = vec![0; block_length(self.size_bytes(), start)];
+        let read = self.served.content.read(start, &mut block).await;
+        read.map_err(ReplicaError::io("read", &self.path))?;
+        Ok(Some((start, block)))
+    }
+}
+
+impl Writer {
+    /// Writes only the clusters that differ, so the disk stays thin, and shares what it can with its image. A disk that
+    /// has an image is written in whole blocks.
+    pub async fn write(&mut self, start: u64, data: &[u8]) -> Result<(), ReplicaError> {
+        self.inherited.remove(&start);
+        let disk = &mut self.served.content;
+        let written = async {
+            if start.saturating_add(data.len() as u64) > disk.size_bytes {
+                return Err(io::Error::other("the data lies beyond the end of the disk"));
+            }
+            let mut present = vec![0; data.len()];
+            disk.read(start, &mut present).await?;
+            let clusters = data.chunks(CLUSTER_BYTES).zip(present.chunks(CLUSTER_BYTES));
+            let differs: Vec<bool> = clusters.map(|(new, old)| new != old).collect();
+            let mut from = 0;
+            for run in differs.chunk_by(PartialEq::eq) {
+                let to = data.len().min(from + run.len() * CLUSTER_BYTES);
+                if run[0] {
+                    disk.write(start + from as u64, &data[from..to]).await?;
+                }
+                from = to;
+            }
+            Ok(())
+        };
+        written.await.map_err(ReplicaError::io("write", &self.path))
+    }
+
+    /// Returns once everything is on the storage, and the file is closed.
+    pub async fn finish(mut self) -> Result<(), ReplicaError> {
+        while let Some(start) = self.inherited.first().copied() {
+            let zeros = vec![0; block_length(self.served.content.size_bytes, start)];
+            self.write(start, &zeros).await?;
+        }
+        let flushed = self.served.content.flush().await;
+        flushed.map_err(ReplicaError::io("write", &self.path))?;
+        self.served.end().await;
+        Ok(())
+    }
+}

@@ -1,0 +1,94 @@
+//! A client for the protocol of network block devices, by which programs of QEMU's offer the content of a disk.
+
+use std::io;
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::UnixStream;
+use tokio::time::timeout;
+
+/// Storage that takes longer for one request hangs.
+const REQUEST_WITHIN: Duration = Duration::from_secs(60);
+/// A flush may have to write gigabytes.
+const FLUSH_WITHIN: Duration = Duration::from_secs(900);
+
+const GREETING: u64 = u64::from_be_bytes(*b"NBDMAGIC");
+const OPTION: u64 = u64::from_be_bytes(*b"IHAVEOPT");
+/// The current form of the protocol, and no padding.
+const FLAGS: u32 = 3;
+const EXPORT_NAME: u32 = 1;
+const REQUEST: u32 = 0x2560_9513;
+const REPLY: u32 = 0x6744_6698;
+const READ: u32 = 0;
+const WRITE: u32 = 1;
+const FLUSH: u32 = 3;
+
+#[derive(Debug)]
+pub struct Nbd {
+    stream: UnixStream,
+    pub size_bytes: u64,
+}
+
+async fn in_time<T>(within: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    let done = timeout(within, work).await;
+    done.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+}
+
+impl Nbd {
+    pub async fn open(mut stream: UnixStream, export: &str) -> io::Result<Self> {
+        in_time(REQUEST_WITHIN, async {
+            if (stream.read_u64().await?, stream.read_u64().await?) != (GREETING, OPTION) {
+                return Err(io::Error::other("another program answers"));
+            }
+            stream.read_u16().await?;
+            let mut request = FLAGS.to_be_bytes().to_vec();
+            request.extend(OPTION.to_be_bytes());
+            request.extend(EXPORT_NAME.to_be_bytes());
+            request.extend((export.len() as u32).to_be_bytes());
+            request.extend(export.as_bytes());
+            stream.write_all(&request).await?;
+            let size_bytes = stream.read_u64().await?;
+            stream.read_u16().await?;
+            Ok(Self { stream, size_bytes })
+        })
+        .await
+    }
+
+    pub async fn read(&mut self, start: u64, part: &mut [u8]) -> io::Result<()> {
+        in_time(REQUEST_WITHIN, async {
+            self.ask(READ, start, part.len(), &[]).await?;
+            self.stream.read_exact(part).await.map(drop)
+        })
+        .await
+    }
+
+    pub async fn write(&mut self, start: u64, part: &[u8]) -> io::Result<()> {
+        in_time(REQUEST_WITHIN, self.ask(WRITE, start, part.len(), part)).await
+    }
+
+    pub async fn flush(&mut self) -> io::Result<()> {
+        in_time(FLUSH_WITHIN, self.ask(FLUSH, 0, 0, &[])).await
+    }
+
+    async fn ask(&mut self, command: u32, start: u64, length: usize, data: &[u8]) -> io::Result<()> {
+        let mut request = REQUEST.to_be_bytes().to_vec();
+        request.extend(command.to_be_bytes());
+        // It comes back with the reply.
+        request.extend(start.to_be_bytes());
+        request.extend(start.to_be_bytes());
+        request.extend((length as u32).to_be_bytes());
+        let stream = &mut self.stream;
+        stream.write_all(&request).await?;
+        stream.write_all(data).await?;
+        let (reply, error, from) = (
+            stream.read_u32().await?,
+            stream.read_u32().await?,
+            stream.read_u64().await?,
+        );
+        match error {
+            _ if (reply, from) != (REPLY, start) => Err(io::Error::other("the answer belongs to no request")),
+            0 => Ok(()),
+            error => Err(io::Error::from_raw_os_error(error.cast_signed())),
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! What a server that dies in the middle of a seal or a merge leaves, and how the next one goes on.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use plasmavmc_kvm::argv::{Medium, Placed, PlacedImage};
+use plasmavmc_kvm::image::{QemuImg, layers};
+use plasmavmc_kvm::layers::{Chain, seal_closed, switch};
+use plasmavmc_storage::replica::StorageDaemon;
+use plasmavmc_types::{Disk, DiskCache, DiskFormat, DiskLocation};
+
+fn tag(number: u8) -> String {
+    format!("{number:032}")
+}
+
+fn io(volume: &Path, commands: &[&str]) {
+    let commands = commands.iter().flat_map(|command| ["-c", command]);
+    let done = Command::new("qemu-io")
+        .args(["-f", "qcow2"])
+        .args(commands)
+        .arg(volume)
+        .output()
+        .unwrap();
+    assert!(done.status.success(), "{done:?}");
+}
+
+#[tokio::test]
+async fn files_and_qemu_agree_again_and_discarded_space_stays_free() {
+    let directory = tempfile::tempdir().unwrap();
+    let (volume, qemu_img) = (directory.path().join("disk"), QemuImg::find(None).await.unwrap());
+    let location = DiskLocation::File { path: volume.clone() };
+    let disk = Disk {
+        cache: DiskCache::Writeback,
+        ..Disk::new("disk".parse().unwrap(), location.clone(), 64)
+    };
+    qemu_img.create("disk", &volume, DiskFormat::Qcow2, 64).await.unwrap();
+    for (number, writes) in [
+        (1, ["write -P 1 0 32M", "flush"]),
+        (2, ["discard 1M 63M", "write -P 2 2M 1M"]),
+    ] {
+        io(&volume, &writes);
+        seal_closed(&qemu_img, &disk.name, &volume, &tag(number)).await.unwrap();
+    }
+    let (path, medium, layers) = (volume.clone(), Medium::File, Vec::new());
+    let placed = Placed {
+        images: vec![PlacedImage {
+            location,
+            path,
+            medium,
+            layers,
+        }],
+        ..Placed::default()
+    };
+    let served = StorageDaemon::default().serve(&disk, &placed, false).await.unwrap();
+    let (qmp, volume) = (served.monitor(&disk).await.unwrap(), volume.clone());
+    let chain = Chain { qmp, disk, volume };
+    let before = chain.settle().await.unwrap();
+
+    // QEMU has not switched to the new file.
+    drop(chain.prepare(&qemu_img, &tag(3)).await.unwrap());
+    assert_eq!(layers::read(&chain.volume).unwrap().len(), 4);
+    assert_eq!(chain.settle().await.unwrap(), before);
+
+    // QEMU has merged two layers, and the files still have their old names.
+    let upper = directory.path().join("upper");
+    fs::hard_link(&before[1].path, &upper).unwrap();
+    assert!(chain.merge(&before, 2, || false).await.unwrap());
+    let merged = chain.settle().await.unwrap();
+    fs::rename(&before[1].path, &before[2].path).unwrap();
+    fs::rename(&upper, &before[1].path).unwrap();
+    assert_eq!(layers::read(&chain.volume).unwrap(), before);
+    assert_eq!(chain.settle().await.unwrap(), merged);
+
+    let prepared = chain.prepare(&qemu_img, &tag(4)).await.unwrap();
+    switch(&chain.qmp, vec![prepared]).await.unwrap();
+    served.end().await;
+    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 3);
+    io(
+        &chain.volume,
+        &[
+            "read -P 1 0 1M",
+            "read -P 0 1M 1M",
+            "read -P 2 2M 1M",
+            "read -P 0 3M 61M",
+        ],
+    );
+    assert!(layers::used_bytes(&chain.volume).unwrap() < 4 << 20);
+}

@@ -1,0 +1,112 @@
+//! Where backups go, and when.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::num::{NonZeroU32, NonZeroU64};
+
+use serde::{Deserialize, Serialize};
+
+use crate::{LabelKey, LabelValue, ShortName, VmName, VmSpec};
+
+/// How to open a repository in restic's format.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Repository {
+    /// As restic writes it: a directory, `rest:URL`, `sftp:USER@HOST:PATH` or `s3:URL/BUCKET`.
+    pub url: String,
+    /// The password that everything in it is encrypted with.
+    pub key: String,
+    /// For the server that has it.
+    #[serde(default)]
+    pub credentials: BTreeMap<String, String>,
+}
+
+impl Repository {
+    /// The address without a password in it.
+    pub fn shown_url(&self) -> String {
+        let split = self.url.split_once("://");
+        let hidden = split.and_then(|(scheme, rest)| {
+            let (login, host) = rest.rsplit_once('@')?;
+            Some(format!("{scheme}://{}:***@{host}", login.split_once(':')?.0))
+        });
+        hidden.unwrap_or_else(|| self.url.clone())
+    }
+}
+
+impl fmt::Debug for Repository {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.shown_url())
+    }
+}
+
+/// A repository that the cluster writes backups to.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupTarget {
+    pub repository: Repository,
+    /// The cluster cannot delete anything there, and does not try to.
+    pub is_append_only: bool,
+    /// Somebody has shown a copy of the key.
+    pub is_key_confirmed: bool,
+    /// When a host last began to free the space of deleted backups.
+    pub pruned_at_ms: u64,
+    /// Why the last pruning or check has failed.
+    #[serde(default)]
+    pub problem: String,
+}
+
+/// Which VMs are backed up how often.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupPlan {
+    pub target: ShortName,
+    /// Empty: all that have the labels.
+    pub vms: Vec<VmName>,
+    pub labels: BTreeMap<LabelKey, LabelValue>,
+    pub every_s: NonZeroU64,
+    /// One of the backups is due this long after midnight UTC.
+    pub at_s: u64,
+    pub keep: Keep,
+    /// How often the newest backup is booted. `None`: never.
+    pub test_every_s: Option<NonZeroU64>,
+    /// How many VMs each host works on at the same time.
+    pub at_once: NonZeroU32,
+}
+
+impl BackupPlan {
+    pub fn covers(&self, spec: &VmSpec) -> bool {
+        let has_labels = self
+            .labels
+            .iter()
+            .all(|(key, value)| spec.labels.get(key) == Some(value));
+        has_labels && (self.vms.is_empty() || self.vms.contains(&spec.name))
+    }
+}
+
+/// How many backups of a VM stay: the newest ones, and the last one of so many days, weeks, months and years.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Keep {
+    pub last: u32,
+    pub daily: u32,
+    pub weekly: u32,
+    pub monthly: u32,
+    pub yearly: u32,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_repository_shows_no_secret() {
+        for (url, shown) in [
+            ("rest:https://vms:p@ss@nas:8000/a", "rest:https://vms:***@nas:8000/a"),
+            ("sftp://vms@nas:22/a", "sftp://vms@nas:22/a"),
+            ("/mnt/nas", "/mnt/nas"),
+        ] {
+            let repository = Repository {
+                url: url.to_owned(),
+                key: "secret".to_owned(),
+                credentials: [("a".to_owned(), "secret".to_owned())].into(),
+            };
+            assert_eq!(format!("{repository:?}"), shown);
+        }
+    }
+}

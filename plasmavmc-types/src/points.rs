@@ -1,0 +1,103 @@
+//! The earlier states that a VM can go back to: its snapshots, and its backups.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{OperationId, ShortName, Volume};
+
+/// What is stored about the snapshots and backups of one VM.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RestorePoints {
+    /// Oldest first.
+    pub snapshots: Vec<Snapshot>,
+    /// By target. Only the repository knows all backups.
+    pub backups: BTreeMap<ShortName, BackupState>,
+    /// This job seals the disks of the VM, which is off and waits for that.
+    pub sealing: Option<OperationId>,
+    /// The files that this job has prepared are the VM's disks from now on. It starts once they have their final names.
+    pub replacing: Option<OperationId>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Snapshot {
+    pub name: ShortName,
+    #[serde(default)]
+    pub description: String,
+    /// The job that took it. Its id names the sealed layers.
+    pub job: OperationId,
+    pub created_at_ms: u64,
+    pub consistency: Consistency,
+    pub volumes: Vec<Volume>,
+    /// Whether the replicas were sealed at the same moment.
+    pub on_replicas: bool,
+}
+
+/// In which state the file systems of a guest were when its disks were sealed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Consistency {
+    /// The guest agent had frozen them.
+    Frozen,
+    /// The VM was off.
+    Off,
+    /// As after a power cut.
+    Crash,
+}
+
+impl Consistency {
+    pub const fn word(self) -> &'static str {
+        match self {
+            Self::Frozen => "frozen",
+            Self::Off => "off",
+            Self::Crash => "crash",
+        }
+    }
+
+    /// For people.
+    pub const fn sentence(self) -> &'static str {
+        match self {
+            Self::Frozen => "the guest's file systems were frozen",
+            Self::Off => "the VM was off",
+            Self::Crash => "no guest agent froze the file systems, so they are as after a power cut",
+        }
+    }
+}
+
+/// The backups of one VM in one target.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BackupState {
+    pub last: Option<LastBackup>,
+    /// Since the last success.
+    pub failure: Option<BackupFailure>,
+    /// The newest backup that is known to boot.
+    pub booted: Option<BootedBackup>,
+    /// Since the last test that succeeded.
+    pub test_failure: Option<BackupFailure>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastBackup {
+    /// In the repository.
+    pub id: String,
+    pub created_at_ms: u64,
+    /// The job that made it. Its layers stay sealed, so that the next backup reads only those above them.
+    pub job: OperationId,
+    /// By the names of their disks. A name may belong to another volume later, which has a layer of this job as well.
+    pub volumes: BTreeMap<String, crate::Volume>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BootedBackup {
+    pub id: String,
+    pub created_at_ms: u64,
+    pub tested_at_ms: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupFailure {
+    pub at_ms: u64,
+    pub text: String,
+}

@@ -1,0 +1,150 @@
+//! Snapshots of real guests. `torture layers` adds faults.
+
+use anyhow::{Result, ensure};
+use plasmavmc_proto::api::{CreateVmRequest, Disk, DiskBus};
+use plasmavmc_tests::cluster::ha::layers::{pairing, script};
+use plasmavmc_tests::cluster::ha::replicas::{Journal, PROTECTED_WITHIN, hosts_of, until_protected};
+use plasmavmc_tests::cluster::ha::until_elsewhere;
+use plasmavmc_tests::cluster::{HostedCluster, SHARED_POOL, micro, pool_disk};
+
+pub fn with(cluster: Result<HostedCluster>, test: impl AsyncFnOnce(&HostedCluster) -> Result<()> + Send) {
+    let cluster = cluster.unwrap();
+    let outcome = cluster.run(async || {
+        match cluster.lab().hosts().len() {
+            1 => cluster.found().await?,
+            _ => cluster.form().await?,
+        }
+        test(&cluster).await
+    });
+    if let Err(error) = outcome {
+        panic!("{error:?}");
+    }
+}
+
+/// A guest with one disk of 64 MiB, `data`.
+pub fn with_disk(name: &str, pool: &str) -> Result<CreateVmRequest> {
+    let mut request = micro(name, "")?;
+    request.disks = vec![Disk {
+        name: "data".to_owned(),
+        size_mb: 64,
+        ..pool_disk(pool, "data")
+    }];
+    request.copies = 1;
+    Ok(request)
+}
+
+/// `put VM TEXT [MIB]` writes to the first disk of a guest, and `has VM TEXT [MIB]` checks it.
+pub const PUT: &str = r#"
+put() { soon guest $1 "echo $2 | dd of=/dev/\$(ls /dev | grep -m1 '^[sv]da') bs=1M seek=${3:-0} conv=notrunc,fsync 2>/dev/null"; }
+has() { soon says "^$2\$" guest $1 "dd if=/dev/\$(ls /dev | grep -m1 '^[sv]da') bs=1M skip=${3:-0} count=1 iflag=direct 2>/dev/null | tr -d '\0'; echo"; }
+layers() { [[ $(ls $POOL | grep -c "$1.*layer-") == $2 ]]; }
+"#;
+
+#[test]
+fn a_snapshot_survives_a_failover_and_goes_with_a_migration() {
+    with(HostedCluster::build_rebooting(3), async |cluster| {
+        let id = cluster.client(0)?.running(pairing("db", "default", 2)?).await?.id;
+        let journal = Journal::of(cluster, &id);
+        let vm = until_protected(&cluster.client(0)?, &id).await?;
+        let (owner, replica) = hosts_of(cluster, &vm)?;
+        let (third, before) = (3 - owner - replica, journal.writes().await?.newest);
+        let taken =
+            "plasmavmc vm snapshot create db one; says 'one .* [a-z0-9-]+,[a-z0-9-]+' plasmavmc vm snapshot list db";
+        script(cluster, third, taken).await?;
+        let moment = before..=journal.writes().await?.newest;
+        journal.writes().await?;
+
+        cluster.lab()[owner].power_cut()?;
+        until_elsewhere(cluster, third, &vm, PROTECTED_WITHIN).await?;
+        ensure!(journal.writes().await?.setbacks.is_empty());
+        let revert = "plasmavmc vm snapshot revert db one; plasmavmc vm start db --wait=agent";
+        script(cluster, third, revert).await?;
+        let first = journal.writes().await?.setbacks;
+        ensure!(first.len() == 1 && moment.contains(&first[0]), "{first:?} {moment:?}");
+
+        // This host has never had the disks.
+        cluster.boot(owner)?;
+        until_protected(&cluster.client(third)?, &id).await?;
+        script(
+            cluster,
+            third,
+            &format!("plasmavmc vm migrate db {}", cluster.name(third)),
+        )
+        .await?;
+        ensure!(journal.writes().await?.setbacks == first);
+        script(cluster, third, revert).await?;
+        let said = journal.writes().await?;
+        ensure!(said.setbacks == [first[0]; 2] && said.faults.is_empty(), "{said:?}");
+
+        // The replica has been brought back to the snapshot, too.
+        let vm = until_protected(&cluster.client(owner)?, &id).await?;
+        journal.writes().await?;
+        cluster.lab()[third].power_cut()?;
+        until_elsewhere(cluster, owner, &vm, PROTECTED_WITHIN).await?;
+        let last = journal.writes().await?;
+        ensure!(last.setbacks == said.setbacks && last.faults.is_empty(), "{last:?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn the_layers_of_a_disk_stay_right_through_everything_else_that_happens_to_it() {
+    with(HostedCluster::build(1), async |cluster| {
+        let mut request = with_disk("web", "default")?;
+        request.disks[0].set_bus(DiskBus::VirtioScsi);
+        let id = cluster.client(0)?.running(request).await?.id;
+        let steps = r#"
+            put web one; says 'were frozen' plasmavmc vm snapshot create web one
+            refuses 'has a snapshot one already' plasmavmc vm snapshot create web one
+            refuses 'has no snapshot none' plasmavmc vm snapshot revert web none
+            put web two; put web kept 9; plasmavmc vm snapshot create web two
+            put web three; plasmavmc vm snapshot create web three
+            plasmavmc vm update web --size 80M; soon says 163840 guest web 'cat /sys/block/sda/size'; put web grown 70
+
+            # A merge while the guest runs, and one while the VM is off.
+            plasmavmc vm snapshot delete web two; soon layers data 2; has web three; has web kept 9
+            plasmavmc vm stop web; says 'was off' plasmavmc vm snapshot create web four
+            plasmavmc vm snapshot delete web three; soon layers data 2
+            plasmavmc vm clone web twin; has twin three; has twin kept 9; has twin grown 70
+            plasmavmc vm delete twin --force
+
+            says 'stays off' plasmavmc vm snapshot revert web one; plasmavmc vm start web
+            has web one; has web '' 9; has web '' 70; layers data 1
+            [[ $(plasmavmc vm snapshot list web) != *four* ]]
+
+            # A disk with layers is unplugged. Without an agent, the snapshot says so.
+            plasmavmc vm update web --disk pool=default,size=8M,name=more; soon guest web 'test -b /dev/vda'
+            guest web 'micro mute 5'; soon refuses . plasmavmc guest exec web --timeout 1s -- true
+            says 'as after a power cut' plasmavmc vm snapshot create web five
+            plasmavmc vm update web --remove more; soon guest web 'test ! -b /dev/vda'
+
+            # Kept disks take their layers along.
+            put web last 3
+            plasmavmc vm delete web --force --keep-disks"#;
+        script(cluster, 0, &format!("{PUT}{steps}")).await?;
+        let mut heir = with_disk("heir", "default")?;
+        (heir.disks[0].kept_from, heir.disks[0].size_mb) = (id.clone(), 80);
+        cluster.client(0)?.running(heir).await?;
+        let steps = format!(
+            "has heir one; has heir last 3; layers data.{id} 0; plasmavmc vm snapshot create heir one; soon layers data 1
+             plasmavmc vm delete heir --force; layers data 0"
+        );
+        script(cluster, 0, &format!("{PUT}{steps}")).await.map(drop)
+    });
+}
+
+#[test]
+fn a_vm_in_a_shared_pool_migrates_with_its_layers() {
+    with(
+        HostedCluster::build_with_pool(3, plasmavmc_tests::hosts::DiskPlan::Directory),
+        async |cluster| {
+            cluster.until_shared().await?;
+            cluster.client(0)?.running(with_disk("web", SHARED_POOL)?).await?;
+            let steps = "put web one; plasmavmc vm snapshot create web one; put web two 1; plasmavmc vm migrate web
+            has web one; has web two 1; put web three 2; plasmavmc vm snapshot create web two; put web four 3
+            plasmavmc vm snapshot delete web one; plasmavmc vm migrate web; has web one; has web four 3
+            plasmavmc vm snapshot revert web two; has web '' 3; has web three 2; has web one";
+            script(cluster, 0, &format!("{PUT}{steps}")).await.map(drop)
+        },
+    );
+}

@@ -1,0 +1,158 @@
+// The backups of one VM, in each target. Only the command line changes targets and plans.
+import { api, sentence } from '../../api';
+import { lastEnded, now } from '../../cluster';
+import { age, bytes, consistency, time } from '../../format';
+import type { BackupState, VmBackup } from '../../gen/backup_pb';
+import type { Vm } from '../../gen/vm_pb';
+import { attempt } from '../../notices';
+import { FormDialog, confirm, open } from '../../parts/dialog';
+import { Check, Field, Mistakes, useForm } from '../../parts/form';
+import { Waiting, useLoaded } from '../../parts/load';
+import { Facts, State, Table } from '../../parts/show';
+import { go } from '../../route';
+import { isAdmin, isOperator, me } from '../../session';
+import { wrongName } from './fields';
+
+/** The server has to open the repository for each list. */
+const LIST_EVERY_MS = 60_000;
+
+/** As restic shows it. */
+const shortId = ({ id }: VmBackup) => id.slice(0, 8);
+
+async function load(id: string) {
+  const { states } = await api.backups.listBackupStates({ id });
+  // A limited user may not list the targets. The states name those of this VM; an empty name means the only one.
+  if (me.value?.only) return { states, targets: states.map(({ target }) => target) };
+  const { targets } = await api.backups.getBackupSettings({});
+  return { states, targets: targets.map(({ name }) => name) };
+}
+
+export function Backups({ vm }: { vm: Vm }) {
+  const loaded = useLoaded(() => load(vm.id), [lastEnded(vm.id, 'backup', 'backup-test')]);
+  const { states, targets } = loaded.data ?? {};
+  return (
+    <>
+      <Waiting {...loaded} />
+      {states?.length === 0 ? (
+        <p class="muted">Nothing of this VM is backed up: that takes a disk of its own in a pool.</p>
+      ) : targets?.length === 0 ? (
+        <p class="muted">
+          The cluster has no backup target yet. Add one with <code>plasmavmc backup target add NAME URL</code>.
+        </p>
+      ) : (
+        targets?.map((target) => (
+          <Target key={target} vm={vm} target={target} state={states?.find((state) => state.target === target)} />
+        ))
+      )}
+    </>
+  );
+}
+
+function Made({ atMs }: { atMs?: bigint }) {
+  return atMs ? <>{`${age(now.value, atMs)} old, made ${time(atMs)}`}</> : <State of={['none', 'warn']} />;
+}
+
+function Target({ vm, target, state }: { vm: Vm; target: string; state?: BackupState }) {
+  const request = { id: vm.id, target };
+  const loaded = useLoaded(() => api.backups.listBackups(request), [lastEnded(vm.id, 'backup')], LIST_EVERY_MS);
+  const facts = {
+    'Last backup': <Made atMs={state?.lastAtMs} />,
+    'Known to boot': <Made atMs={state?.bootedAtMs} />,
+    Plan: state?.plan || (
+      <>
+        none; <code>plasmavmc backup plan set</code> creates one
+      </>
+    ),
+    Problem: state?.problem && <span class="problem">{sentence(state.problem)}</span>,
+  };
+  return (
+    <section>
+      <div class="toolbar">
+        <h2>{target ? `Target ${target}` : 'Backups'}</h2>
+        <div class="buttons">
+          {isOperator.value && (
+            <button
+              class="primary"
+              onClick={() => attempt(`back up ${vm.name}`, () => api.backups.createBackup(request))}
+            >
+              Back up now
+            </button>
+          )}
+          {isAdmin.value && !!state?.lastAtMs && (
+            <button
+              title="Boots the last backup in another VM without a network"
+              onClick={() => attempt(`test the backup of ${vm.name}`, () => api.backups.testBackup(request))}
+            >
+              Test
+            </button>
+          )}
+        </div>
+      </div>
+      <div class="card">
+        <Facts of={facts} />
+      </div>
+      <Waiting {...loaded} />
+      <List vm={vm} backups={loaded.data?.backups} />
+    </section>
+  );
+}
+
+function List({ vm, backups }: { vm: Vm; backups?: VmBackup[] }) {
+  return (
+    <Table<VmBackup>
+      label="Backups"
+      items={backups?.toReversed()}
+      empty="It has no backup here."
+      columns={{
+        ID: (backup) => <code>{shortId(backup)}</code>,
+        Made: ({ createdAtMs }) => time(createdAtMs),
+        'File systems': (backup) => <State of={consistency(backup)} />,
+        Plan: ({ plan }) => plan || 'by hand',
+        Data: ({ dataBytes }) => bytes(dataBytes),
+        Added: ({ addedBytes }) => bytes(addedBytes),
+        ...(isAdmin.value && {
+          Actions: (backup) => (
+            <>
+              <button aria-label={`Restore ${shortId(backup)}`} onClick={() => restoreInPlace(vm, backup)}>
+                Restore…
+              </button>{' '}
+              <button
+                aria-label={`Restore as a new VM: ${shortId(backup)}`}
+                onClick={() => open(<RestoreAsNew backup={backup} />)}
+              >
+                Restore as a new VM…
+              </button>
+            </>
+          ),
+        }),
+      }}
+    />
+  );
+}
+
+function restoreInPlace(vm: Vm, backup: VmBackup) {
+  const consequence =
+    `What it has written since ${time(backup.createdAtMs)} is lost for good, and so are all its snapshots. ` +
+    'If it runs, it is powered off and started again once the whole backup is read.';
+  confirm(`Restore ${vm.name} from backup ${shortId(backup)}?`, consequence, 'Restore', () =>
+    api.backups.restoreBackup({ id: backup.id, target: backup.target }),
+  );
+}
+
+function RestoreAsNew({ backup }: { backup: VmBackup }) {
+  const form = useForm({ name: '', start: '' });
+  async function send({ name, start }: typeof form.values) {
+    // Without a name, the server would replace the disks of the VM that exists.
+    Mistakes.check({ name: wrongName(name) });
+    await api.backups.restoreBackup({ id: backup.id, target: backup.target, newName: name, start: !!start });
+    // The new VM has no page until the backup is read. The first screen shows the progress.
+    go('');
+  }
+  return (
+    <FormDialog title={`Restore backup ${shortId(backup)} as a new VM`} form={form} action="Restore" send={send}>
+      <p>The new VM gets network addresses of its own. This one stays as it is.</p>
+      <Field label="Name" {...form.field('name')} />
+      <Check label="Start it" {...form.field('start')} />
+    </FormDialog>
+  );
+}
