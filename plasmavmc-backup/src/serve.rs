@@ -82,7 +82,10 @@ fn carry_out(watch: &Arc<Watch>) -> Result<Frame, BackupError> {
         Request::Check { reads_data } => {
             let found = opened.check(CheckOptions::default().read_data(reads_data))?;
             if found.is_ok().is_err() {
-                let first: Vec<String> = found.0.iter().take(3).map(|(_, error)| error.to_string()).collect();
+                let findings = found.0.iter().take(3).map(|(_, error)| error.to_string());
+                let first: Vec<String> = findings
+                    .flat_map(|text| text.lines().next().map(str::to_owned))
+                    .collect();
                 return Err(BackupError::Damaged(format!(
                     "{} findings, first: {}",
                     found.0.len(),

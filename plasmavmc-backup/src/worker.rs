@@ -40,6 +40,8 @@ impl Worker {
                 "--",
             ])
             .args(command)
+            // With it, rustic puts a backtrace into each of its messages.
+            .env_remove("RUST_BACKTRACE")
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .kill_on_drop(true)

@@ -111,11 +111,11 @@ async fn each<T>(
             }
         }
     }
-    let Some(vm) = failed.first().cloned() else {
+    if failed.is_empty() {
         return Ok(());
-    };
+    }
     let (what, exit) = (format!("it has failed for {}", failed.join(", ")), Exit::Failed);
-    Err(Failure::NotReached { vm, what, exit })
+    Err(Failure::Backups { what, exit })
 }
 
 async fn create(
@@ -161,9 +161,8 @@ async fn restore(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
         .iter()
         .filter(is_meant)
         .max_by_key(|backup| existing.as_ref() == Some(&backup.vm_id));
-    let backup = best.ok_or_else(|| Failure::NotReached {
+    let backup = best.ok_or_else(|| Failure::Backups {
         what: format!("there is no such backup of {vm}: 'plasmavmc backup list' shows those there are"),
-        vm: vm.clone(),
         exit: Exit::NotFound,
     })?;
     let (id, age) = (short_id(&backup.id), age(now_ms(), backup.created_at_ms));

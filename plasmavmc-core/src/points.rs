@@ -15,8 +15,8 @@
 use std::collections::BTreeSet;
 
 use plasmavmc_types::{
-    CopyState, Disk, DiskFormat, DiskWork, HostId, Job, OperationId, RestorePoints, ShortName, Snapshot, Task, VmId,
-    VmRecord,
+    CopyState, Disk, DiskFormat, DiskWork, HostId, Job, ObservedState, OperationId, RestorePoints, ShortName, Snapshot,
+    Task, VmId, VmRecord,
 };
 
 use crate::code::Code;
@@ -108,6 +108,13 @@ pub fn tidy(layers: &[Layer], kept: &BTreeSet<String>) -> Option<Tidy> {
 pub fn image_job_of(view: &ClusterView, vm: VmId) -> Option<&Job> {
     let mut open = view.jobs.values().map(|job| &job.value).filter(|job| !job.is_ended());
     open.find(|job| matches!(&job.task, Task::CreateImage { vm: read, .. } if *read == vm))
+}
+
+/// Whether a VM neither starts nor stops.
+pub fn is_steady(view: &ClusterView, vm: VmId) -> bool {
+    let runs = |state: &ObservedState| matches!(state, ObservedState::Running | ObservedState::Paused { .. });
+    let is_steady = |vm: &VmView| is_off(vm) || vm.current_status().is_some_and(|status| runs(&status.value.state));
+    view.vms.get(&vm).is_none_or(is_steady)
 }
 
 /// Why a VM does not start now.

@@ -122,6 +122,9 @@ pub enum Failure {
     /// A VM runs, or was started, but did not get as far as the user wanted.
     #[error("{what}")]
     NotReached { vm: String, what: String, exit: Exit },
+    /// Backups were not made or restored. The text says all.
+    #[error("{what}")]
+    Backups { what: String, exit: Exit },
     /// Ctrl-C.
     #[error("interrupted")]
     Interrupted { operation: Option<Box<Operation>> },
@@ -183,7 +186,9 @@ impl Failure {
             Failure::Operation { operation } => exit_of(text::code_of(operation)),
             Failure::StillThere { waited: None, .. } => Exit::Refused,
             Failure::StillRunning { .. } | Failure::StillThere { .. } => Exit::TimedOut,
-            Failure::NotStarted { exit, .. } | Failure::NotReached { exit, .. } => *exit,
+            Failure::NotStarted { exit, .. } | Failure::NotReached { exit, .. } | Failure::Backups { exit, .. } => {
+                *exit
+            }
             Failure::Interrupted { .. } => Exit::Interrupted,
             Failure::BrokeOff { .. } => Exit::Unavailable,
             Failure::Differs(_) => Exit::Differs,

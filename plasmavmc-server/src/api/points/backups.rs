@@ -1,5 +1,7 @@
 //! `plasmavmc.BackupService`, and the job that writes a backup.
 
+use std::time::Duration;
+
 use plasmavmc_backup::{Backup, Frame, NewBackup, Request as Ask, Worker};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::{backups, points};
@@ -13,18 +15,21 @@ use plasmavmc_proto::api::{
 };
 use plasmavmc_storage::content::{Reader, is_zero};
 use plasmavmc_types::{BackupState, DiskWork, LastBackup, RepositoryWork, ShortName, Task, VmId, VmRecord};
+use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
 use super::jobs::{Running, begin, begin_for};
 use super::{disks_of, mib, restore, settings, targets, worker};
 use crate::api::requests::Asked;
 use crate::api::{Api, ApiError, Backend};
-use crate::host_agent::disks::{DisksError, SealedDisk};
+use crate::host_agent::disks::{DisksError, Sealed, SealedDisk};
 use crate::peers;
 use crate::store::Transaction;
 
 /// As restic shows ids.
 pub const SHORT_ID: usize = 8;
+/// How long a backup waits for a VM that starts or stops.
+const STEADY_WITHIN: Duration = Duration::from_secs(60);
 
 pub async fn write(job: &Running, vm: VmId, target: &ShortName, plan: Option<&ShortName>) -> Result<String, ApiError> {
     let (backend, disks) = (job.backend(), disks_of(&job.place)?);
@@ -33,6 +38,12 @@ pub async fn write(job: &Running, vm: VmId, target: &ShortName, plan: Option<&Sh
         .cache
         .read(|view| points::of(view, vm).backups.remove(target)?.last);
     job.step("seals its disks", 0);
+    // A plan may find a VM that has just been started. If it takes longer, the seal says so.
+    let _ = timeout(
+        STEADY_WITHIN,
+        backend.wait_for(|view| points::is_steady(view, vm).then_some(())),
+    )
+    .await;
     let sealed = disks.seal(vm, job.id, false).await?;
     let mut files = disks.small_files(vm, &sealed.spec).await?;
     files.extend(backend.cache.read(|view| settings::files(view, vm, &sealed.spec))?);
@@ -82,6 +93,14 @@ pub async fn write(job: &Running, vm: VmId, target: &ShortName, plan: Option<&Sh
     let note = |state: &mut BackupState| (state.last, state.failure) = (Some(last.clone()), None);
     job.commit(|view| Ok(edit_state(view, vm, target, note))).await?;
     expire(job, vm, target, plan).await?;
+    let problem = backend
+        .cache
+        .read(|view| Some(view.backup_targets.get(target)?.value.problem.clone()));
+    Ok(summary(&backup, read_bytes, &sealed, problem.unwrap_or_default()))
+}
+
+/// `problem` is that of the target.
+fn summary(backup: &Backup, read_bytes: u64, sealed: &Sealed, problem: String) -> String {
     let (id, added) = (&backup.id[..SHORT_ID], mib(backup.added_bytes));
     let mut told = vec![format!("backup {id}: {} read, {added} added", mib(read_bytes))];
     told.push(sealed.consistency.sentence().to_owned());
@@ -91,7 +110,10 @@ pub async fn write(job: &Running, vm: VmId, target: &ShortName, plan: Option<&Sh
         .iter()
         .filter(|disk| !sealed.disks.contains_key(disk.name.as_str()));
     told.extend(others.map(|disk| format!("disk {} is left out", disk.name)));
-    Ok(told.join("; "))
+    if !problem.is_empty() {
+        told.push(format!("it may not be restorable, because of the target: {problem}"));
+    }
+    told.join("; ")
 }
 
 async fn send_blocks(job: &Running, mut reader: Reader, writer: &mut Worker) -> Result<(), ApiError> {

@@ -264,10 +264,10 @@ fn note_failure(view: &ClusterView, task: &Task, text: &str) -> Transaction {
             points.backups.entry(target.clone()).or_default().test_failure = failure
         }),
         Task::Repository { target, work } => {
-            let word = if *work == RepositoryWork::Prune {
-                "pruning"
-            } else {
-                "check"
+            let word = match work {
+                RepositoryWork::Prune => "pruning",
+                RepositoryWork::Check { reads_data: false } => "check",
+                RepositoryWork::Check { reads_data: true } => "full check",
             };
             Some(targets::edit(view, target, Transaction::new(), |it| {
                 it.problem = format!("its {word} has failed: {text}")

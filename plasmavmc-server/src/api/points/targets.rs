@@ -276,7 +276,11 @@ pub async fn maintain(job: &Running, target: &ShortName, work: RepositoryWork) -
     let (request, step, done, word) = match work {
         RepositoryWork::Prune => (Request::Prune, "frees space", "its space is freed", "its pruning"),
         RepositoryWork::Check { reads_data } => {
-            (Request::Check { reads_data }, "checks it", "it has no errors", "its ")
+            let (done, word) = match reads_data {
+                true => ("it has no errors", "its "),
+                false => ("its lists have no errors; the data was not read", "its check"),
+            };
+            (Request::Check { reads_data }, "checks it", done, word)
         }
     };
     job.step(step, 0);
@@ -288,7 +292,7 @@ pub async fn maintain(job: &Running, target: &ShortName, work: RepositoryWork) -
         .await?
         .done()
         .await?;
-    // Only a check shows that the damage is gone which a check has found.
+    // Only a check that reads as much shows that the damage is gone which a check has found.
     let clear = |target: &mut BackupTarget| {
         if target.problem.starts_with(word) {
             target.problem.clear();

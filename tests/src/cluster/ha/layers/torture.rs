@@ -265,13 +265,18 @@ impl Torture<'_> {
     async fn read_points(&mut self, window: RangeInclusive<u64>) -> Result<()> {
         let (cluster, id) = (self.cluster, self.vm.id.clone());
         let mut read = Vec::new();
-        let stored = script(cluster, 0, &format!("plasmavmc kv get /vms/{id}/points || true")).await?;
+        let stored = script(
+            cluster,
+            0,
+            &format!("plasmavmc kv get /vms/{id}/points -o json || true"),
+        )
+        .await?;
         let stored: Value = stored
             .find('{')
             .and_then(|start| serde_json::from_str(&stored[start..]).ok())
             .unwrap_or_default();
         let mut snapshots = BTreeMap::new();
-        for snapshot in stored["snapshots"].as_array().into_iter().flatten() {
+        for snapshot in stored["value"]["snapshots"].as_array().into_iter().flatten() {
             let (name, tag) = (
                 snapshot["name"].as_str().context("a name")?,
                 snapshot["job"].as_str().context("a job")?,
