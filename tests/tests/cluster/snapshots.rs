@@ -114,8 +114,9 @@ fn the_layers_of_a_disk_stay_right_through_everything_else_that_happens_to_it() 
 
             # A disk with layers is unplugged. Without an agent, the snapshot says so.
             plasmavmc vm update web --disk pool=default,size=8M,name=more; soon guest web 'test -b /dev/vda'
-            guest web 'micro mute 5'; soon refuses . plasmavmc guest exec web --timeout 1s -- true
+            guest web 'micro mute'; soon refuses . plasmavmc guest exec web --timeout 1s -- true
             says 'as after a power cut' plasmavmc vm snapshot create web five
+            plasmavmc vm stop web --force; plasmavmc vm start web --wait=agent
             plasmavmc vm update web --remove more; soon guest web 'test ! -b /dev/vda'
 
             # Kept disks take their layers along.
