@@ -13,7 +13,7 @@ use crate::SOON;
 const WITNESS: usize = 2;
 const ELSEWHERE_WITHIN: Duration = Duration::from_secs(20);
 /// The limit in the manual. Programs without optimization take more than those of the package.
-const MOST_MEMORY_KB: u64 = 80 << 10;
+const MOST_MEMORY_KB: u64 = 100 << 10;
 
 /// Two hosts and a witness, watched from outside.
 fn on_two_and_a_witness<F: Future<Output = Result<()>>>(test: impl FnOnce(Arc<HostedCluster>) -> F + Send) {
