@@ -1,7 +1,7 @@
 //! Backups in a repository of restic's format.
 //!
 //! ```text
-//!   server --Worker: frames on pipes--> a process of its own --rustic_core--> directory
+//!   server --Worker: frames on pipes-->   plasmavmc-backup   --rustic_core--> directory
 //!                                                                        +--> REST server
 //!                                                                        +--> rclone --> SFTP, S3
 //! ```

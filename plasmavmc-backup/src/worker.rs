@@ -12,6 +12,7 @@ use tokio::time::timeout;
 
 use crate::{Backup, BackupError, Frame, Request, Saved};
 
+const PROGRAM: &str = "plasmavmc-backup";
 /// A worker says every few seconds that it is alive, but it gets the processor only after the guests.
 const SILENT: Duration = Duration::from_secs(120);
 
@@ -24,8 +25,12 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// `command` is a program with arguments that calls [`crate::serve`].
-    pub async fn start(command: &[&str], repository: &Repository, request: Request) -> Result<Self, BackupError> {
+    /// Starts the program, which is beside this one.
+    pub async fn start(repository: &Repository, request: Request) -> Result<Self, BackupError> {
+        let program = std::env::current_exe()?.with_file_name(PROGRAM);
+        if !program.is_file() {
+            return Err(BackupError::Worker(format!("{} is not installed", program.display())));
+        }
         let mut child = Command::new("nice")
             // If memory runs out, the kernel ends this program first, and no VM.
             .args([
@@ -39,7 +44,8 @@ impl Worker {
                 "--pdeathsig=KILL",
                 "--",
             ])
-            .args(command)
+            .arg(program)
+            .arg("worker")
             // With it, rustic puts a backtrace into each of its messages.
             .env_remove("RUST_BACKTRACE")
             .stdin(Stdio::piped())

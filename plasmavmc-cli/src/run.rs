@@ -15,14 +15,7 @@ use crate::{
 };
 
 /// Commands of the server's own program, which people also look for here.
-const OF_SERVER: [&str; 6] = [
-    "expire-backups",
-    "recover",
-    "end-vms",
-    "take-over",
-    "setup-bridge",
-    "remove-bridge",
-];
+const OF_SERVER: [&str; 5] = ["recover", "end-vms", "take-over", "setup-bridge", "remove-bridge"];
 
 /// Runs one command line.
 pub async fn run(line: impl IntoIterator<Item = OsString>) -> Exit {

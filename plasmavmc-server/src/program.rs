@@ -23,13 +23,6 @@ const LEAVE_WITHIN: Duration = Duration::from_millis(100);
 
 /// Runs until a signal stops it.
 pub fn main() -> ExitCode {
-    // It needs no settings, and must work while their file is being edited.
-    if std::env::args_os()
-        .nth(1)
-        .is_some_and(|first| first == crate::api::points::WORKER)
-    {
-        return plasmavmc_backup::serve();
-    }
     let config = match Config::load(std::env::args_os()) {
         Ok(config) => config,
         Err(ConfigError::CommandLine(error)) => error.exit(),
@@ -50,7 +43,6 @@ pub fn main() -> ExitCode {
         Some(Command::SetupBridge { card, dry_run }) => change(bridge::set_up(&config, card.as_ref(), *dry_run)),
         Some(Command::RemoveBridge { dry_run }) => change(bridge::remove(&config, *dry_run)),
         Some(Command::UndoBridge { directory }) => change(bridge::watch(directory)),
-        Some(Command::ExpireBackups(flags)) => expire_backups(flags),
         None => run(config),
     };
     match outcome {
@@ -106,24 +98,6 @@ fn change(work: impl Future<Output = Result<(), BridgeError>>) -> anyhow::Result
         .build()
         .context("threads cannot be started")?;
     Ok(runtime.block_on(work)?)
-}
-
-fn expire_backups(flags: &crate::config::ExpireFlags) -> anyhow::Result<()> {
-    let key = std::env::var("RESTIC_PASSWORD").context("RESTIC_PASSWORD has to be a key of the repository")?;
-    let repository = plasmavmc_types::Repository {
-        url: flags.repository.clone(),
-        key,
-        credentials: Default::default(),
-    };
-    let keep = plasmavmc_types::Keep {
-        last: flags.keep_last,
-        daily: flags.keep_daily,
-        weekly: flags.keep_weekly,
-        monthly: flags.keep_monthly,
-        yearly: flags.keep_yearly,
-    };
-    println!("backups deleted: {}", plasmavmc_backup::expire(&repository, keep)?);
-    Ok(())
 }
 
 fn take_over(config: &Config, instance: InstanceNonce) -> anyhow::Result<()> {

@@ -90,6 +90,16 @@ pub struct Keep {
     pub yearly: u32,
 }
 
+impl Keep {
+    pub const USUAL: Self = Self {
+        last: 3,
+        daily: 7,
+        weekly: 4,
+        monthly: 6,
+        yearly: 0,
+    };
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -12,7 +12,7 @@ use anyhow::{Context, Result, bail};
 use crate::checkout::{Checkout, Profile};
 use crate::step;
 
-const PROGRAMS: [&str; 3] = ["plasmavmc-server", "plasmavmc-guard", "plasmavmc"];
+const PROGRAMS: [&str; 4] = ["plasmavmc-server", "plasmavmc-guard", "plasmavmc-backup", "plasmavmc"];
 const SCRIPTS: [&str; 3] = ["postinst", "prerm", "postrm"];
 const SHELLS: [(&str, &str); 3] = [
     ("bash", "usr/share/bash-completion/completions/plasmavmc"),
@@ -48,7 +48,7 @@ pub fn run(checkout: &Checkout, profile: Profile) -> Result<ExitCode> {
 /// Builds without the tests, because their features (a store that fails on purpose) must not be installed. A debug
 /// build belongs to the tests and is packed as it is: a build here would replace it while they run.
 fn build(checkout: &Checkout) -> Result<()> {
-    let packages = ["-p", "plasmavmc-server", "-p", "plasmavmc-guard", "-p", "plasmavmc-cli"];
+    let packages = ["server", "guard", "backup", "cli"].map(|name| format!("--package=plasmavmc-{name}"));
     step::run(
         "build what is packaged",
         checkout.cargo(&["build", "--release", "--bins"]).args(packages),

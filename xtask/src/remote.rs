@@ -120,6 +120,8 @@ fn become_binary(
         "-p",
         "plasmavmc-server",
         "-p",
+        "plasmavmc-backup",
+        "-p",
         "plasmavmc-cli",
         "-p",
         "plasmavmc-tests",

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use plasmavmc_types::Keep;
 
 use super::WaitArgs;
 use crate::parse::{parse_duration, parse_label, parse_vm};
@@ -189,7 +190,7 @@ pub struct AccessArgs {
     /// For SFTP: the server's public keys, as ssh-keyscan prints them
     #[arg(long, value_name = "FILE", requires = "ssh_key")]
     pub known_hosts: Option<PathBuf>,
-    /// The server refuses to delete, so the cluster does not try to. 'plasmavmc-server expire-backups' does it there
+    /// The server refuses to delete, so the cluster does not try to. 'plasmavmc-backup expire' does it there
     #[arg(long)]
     pub append_only: bool,
 }
@@ -282,19 +283,19 @@ pub struct PlanArgs {
     #[arg(long, value_name = "HH:MM", default_value = "02:00", value_parser = parse_time_of_day)]
     pub at: u64,
     /// Keep so many of the newest backups of each VM
-    #[arg(long, value_name = "N", default_value_t = 3)]
+    #[arg(long, value_name = "N", default_value_t = Keep::USUAL.last)]
     pub keep_last: u32,
     /// Keep the last one of so many days
-    #[arg(long, value_name = "N", default_value_t = 7)]
+    #[arg(long, value_name = "N", default_value_t = Keep::USUAL.daily)]
     pub keep_daily: u32,
     /// Keep the last one of so many weeks
-    #[arg(long, value_name = "N", default_value_t = 4)]
+    #[arg(long, value_name = "N", default_value_t = Keep::USUAL.weekly)]
     pub keep_weekly: u32,
     /// Keep the last one of so many months
-    #[arg(long, value_name = "N", default_value_t = 6)]
+    #[arg(long, value_name = "N", default_value_t = Keep::USUAL.monthly)]
     pub keep_monthly: u32,
     /// Keep the last one of so many years
-    #[arg(long, value_name = "N", default_value_t = 0)]
+    #[arg(long, value_name = "N", default_value_t = Keep::USUAL.yearly)]
     pub keep_yearly: u32,
     /// How often the newest backup of each VM is booted, to see that it works
     #[arg(long, value_name = "TIME", default_value = "168h", value_parser = parse_duration)]

@@ -25,7 +25,7 @@ use plasmavmc_identity::Invitation;
 use plasmavmc_types::{Address, PoolName};
 
 pub use name::CalledName;
-pub use settings::{Command, ExpireFlags, LogSettings, PoolKind, PoolSettings, RecoverFlags};
+pub use settings::{Command, LogSettings, PoolKind, PoolSettings, RecoverFlags};
 use settings::{FileSettings, ServerSettings, Settings, VmSettings};
 use sources::Values;
 

@@ -211,32 +211,6 @@ pub enum Command {
     /// Started by the two above: undoes their change if there is no contact
     #[command(hide = true)]
     UndoBridge { directory: PathBuf },
-    /// Delete old backups of plans, on the machine that has an append-only target
-    #[command(
-        after_help = "Example:\n  RESTIC_PASSWORD=... plasmavmc-server expire-backups /srv/restic/vms --keep-daily 14"
-    )]
-    ExpireBackups(ExpireFlags),
-}
-
-#[derive(Debug, clap::Args)]
-pub struct ExpireFlags {
-    /// Its directory, or rest:URL. The key is in RESTIC_PASSWORD
-    pub repository: String,
-    /// Keep so many of the newest backups of each VM
-    #[arg(long, value_name = "N", default_value_t = 3)]
-    pub keep_last: u32,
-    /// Keep the last one of so many days
-    #[arg(long, value_name = "N", default_value_t = 7)]
-    pub keep_daily: u32,
-    /// Keep the last one of so many weeks
-    #[arg(long, value_name = "N", default_value_t = 4)]
-    pub keep_weekly: u32,
-    /// Keep the last one of so many months
-    #[arg(long, value_name = "N", default_value_t = 6)]
-    pub keep_monthly: u32,
-    /// Keep the last one of so many years
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    pub keep_yearly: u32,
 }
 
 #[derive(Debug, clap::Args)]

@@ -110,7 +110,7 @@ fn backups_go_to_an_append_only_server_and_over_sftp_and_a_target_that_hangs_hol
         put web two; plasmavmc vm snapshot create web meanwhile
         kill -KILL $rest; refuses 'target fails' plasmavmc op wait $job; [[ $(ls nas/snapshots | wc -l) == 1 ]]
         # Backups that were made by hand stay.
-        says 'deleted: 0' env RESTIC_PASSWORD=$(<key) $SERVER expire-backups $LAB/nas --keep-last 1
+        says 'deleted: 0' env RESTIC_PASSWORD=$(<key) ${SERVER%/*}/plasmavmc-backup expire $LAB/nas --keep-last 1
 
         for key in client server other; do ssh-keygen -q -t ed25519 -N '' -f $key; done
         for key in server other; do echo "[127.0.0.1]:2022 $(<$key.pub)" >$key.known; done

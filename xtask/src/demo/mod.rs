@@ -49,7 +49,7 @@ impl Programs {
         if let (Some(server), Some(guard), Some(cli)) = (server, guard, cli) {
             return Ok(Self { server, guard, cli });
         }
-        let packages = ["-p", "plasmavmc-server", "-p", "plasmavmc-guard", "-p", "plasmavmc-cli"];
+        let packages = ["server", "guard", "backup", "cli"].map(|name| format!("--package=plasmavmc-{name}"));
         step::run(
             "build server, guard and command line",
             checkout.cargo(&["build", "--bins"]).args(packages),

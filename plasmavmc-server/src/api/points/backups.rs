@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
 use super::jobs::{Running, begin, begin_for};
-use super::{disks_of, mib, restore, settings, targets, worker};
+use super::{disks_of, mib, restore, settings, targets};
 use crate::api::requests::Asked;
 use crate::api::{Api, ApiError, Backend};
 use crate::host_agent::disks::{DisksError, Sealed, SealedDisk};
@@ -66,7 +66,7 @@ pub async fn write(job: &Running, vm: VmId, target: &ShortName, plan: Option<&Sh
     backend
         .wait_for(|view| (!backups::is_pruned(view, target)).then_some(()))
         .await?;
-    let mut writer = worker(&repository, Ask::Write(new)).await?;
+    let mut writer = Worker::start(&repository, Ask::Write(new)).await?;
     let before = writer.sizes().await?;
     let since = |name: &str, disk: &SealedDisk| {
         let last = last.as_ref().filter(|_| before.get(name) == Some(&disk.size_bytes))?;
@@ -153,7 +153,7 @@ async fn expire(job: &Running, vm: VmId, target: &ShortName, plan: Option<&Short
         return Ok(());
     };
     job.step("deletes the backups that its plan no longer keeps", 0);
-    let expired = async { worker(&repository, request).await?.done().await };
+    let expired = async { Worker::start(&repository, request).await?.done().await };
     expired.await.map_err(|error| {
         let message = format!("the backup was made, but older ones were not deleted: {error}");
         super::refused(plasmavmc_core::code::Code::FailedPrecondition, "NOT_EXPIRED", message)
@@ -164,7 +164,10 @@ async fn expire(job: &Running, vm: VmId, target: &ShortName, plan: Option<&Short
 pub async fn list(backend: &Backend, target: &str) -> Result<(ShortName, Vec<Backup>), ApiError> {
     backend.catch_up().await?;
     let (name, target) = backend.cache.read(|view| targets::find(view, target))?;
-    Ok((name, worker(&target.repository, Ask::List).await?.backups().await?))
+    Ok((
+        name,
+        Worker::start(&target.repository, Ask::List).await?.backups().await?,
+    ))
 }
 
 fn states_of(
@@ -368,7 +371,12 @@ impl BackupService for Api {
         let (target, saved) = restore::describe(&backend, &request.target, &request.id).await?;
         let (vm, id) = (saved.backup.vm, saved.backup.id);
         let repository = targets::repository(&backend, &target)?;
-        let deleted = async { worker(&repository, Ask::Delete { id: id.clone() }).await?.done().await };
+        let deleted = async {
+            Worker::start(&repository, Ask::Delete { id: id.clone() })
+                .await?
+                .done()
+                .await
+        };
         deleted.await.map_err(ApiError::from)?;
         let forget = |state: &mut BackupState| {
             state.last.take_if(|last| last.id == id);

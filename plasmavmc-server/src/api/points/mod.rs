@@ -19,25 +19,16 @@ mod snapshots;
 mod targets;
 pub(super) mod transfer;
 
-use plasmavmc_backup::{BackupError, Request, Worker};
+use plasmavmc_backup::BackupError;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::lifecycle::Rejection;
-use plasmavmc_types::{Invalid, Repository, ShortName, VmId};
+use plasmavmc_types::{Invalid, ShortName, VmId};
 
 pub use jobs::{OpenJobs, keep_working};
 
 use super::{ApiError, Member};
 use crate::chain::chain;
 use crate::host_agent::disks::{Disks, DisksError};
-
-/// The argument that makes this program the worker of [`plasmavmc_backup`].
-pub const WORKER: &str = "backup-worker";
-
-async fn worker(repository: &Repository, request: Request) -> Result<Worker, BackupError> {
-    // This very program, also after an upgrade has replaced its file.
-    let program = format!("/proc/{}/exe", std::process::id());
-    Worker::start(&[&program, WORKER], repository, request).await
-}
 
 pub(super) fn disks_of(place: &Member) -> Result<&Disks, ApiError> {
     place.disks.as_ref().ok_or(ApiError::Witness)

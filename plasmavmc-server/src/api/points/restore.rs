@@ -21,7 +21,7 @@ use uuid::Uuid;
 
 use super::backups::{SHORT_ID, edit_state};
 use super::jobs::{self, Running, commit_for, order};
-use super::{disks_of, mib, refused, settings, targets, worker};
+use super::{disks_of, mib, refused, settings, targets};
 use crate::api::requests::Asked;
 use crate::api::{ApiError, Backend, find_host};
 use crate::clock::wall_ms;
@@ -45,7 +45,7 @@ async fn open(backend: &Backend, target: &ShortName, id: &str, with_disks: bool)
         return Err(BackupError::NoBackup("without an id".to_owned()).into());
     }
     let id = id.to_owned();
-    let mut reader = worker(&targets::repository(backend, target)?, Request::Read { id, with_disks }).await?;
+    let mut reader = Worker::start(&targets::repository(backend, target)?, Request::Read { id, with_disks }).await?;
     let saved = reader.saved().await?;
     Ok((reader, saved))
 }

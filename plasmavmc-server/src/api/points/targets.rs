@@ -2,7 +2,7 @@
 
 use std::num::{NonZeroU32, NonZeroU64};
 
-use plasmavmc_backup::{BackupError, Request};
+use plasmavmc_backup::{BackupError, Request, Worker};
 use plasmavmc_core::code::Code;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::{backups, points};
@@ -13,7 +13,7 @@ use plasmavmc_types::{
 use rand::distr::{Alphanumeric, SampleString};
 
 use super::jobs::Running;
-use super::{name_in, refused, worker};
+use super::{name_in, refused};
 use crate::api::{ApiError, Backend};
 use crate::clock::wall_ms;
 use crate::store::{Entry, Key, Transaction};
@@ -129,7 +129,7 @@ pub async fn add(backend: &Backend, request: AddBackupTargetRequest) -> Result<A
     backend.catch_up().await?;
     let is_new = backend.cache.read(check)?.is_none();
     // Somebody who has a key means a repository that exists. A typing error must not create an empty one.
-    let mut opened = worker(&repository, if is_given { Request::List } else { Request::Create }).await?;
+    let mut opened = Worker::start(&repository, if is_given { Request::List } else { Request::Create }).await?;
     match opened.receive().await {
         Err(BackupError::WrongKey) if !is_given => {
             let message = format!(
@@ -288,7 +288,7 @@ pub async fn maintain(job: &Running, target: &ShortName, work: RepositoryWork) -
     if work == RepositoryWork::Prune && job.backend().cache.read(|view| backups::is_written(view, target)) {
         return Ok("it is put off, because a backup has begun".to_owned());
     }
-    worker(&repository(job.backend(), target)?, request)
+    Worker::start(&repository(job.backend(), target)?, request)
         .await?
         .done()
         .await?;

@@ -348,7 +348,7 @@ async fn strike(striker: &mut Striker<'_>, fault: Fault, vm: &Vm, (owner, replic
         Fault::WorkersKilled => {
             let is_worker = |pid: &u32| {
                 std::fs::read_to_string(format!("/proc/{pid}/cmdline"))
-                    .is_ok_and(|line| line.ends_with("backup-worker\0"))
+                    .is_ok_and(|line| line.ends_with("plasmavmc-backup\0worker\0"))
             };
             let workers = striker.cluster.lab()[owner].processes().into_iter().filter(is_worker);
             let all: Vec<u32> = workers.chain(daemons(striker.cluster, owner)).collect();

@@ -1,0 +1,61 @@
+//! The program `plasmavmc-backup`. The server starts it for each request. The machine that has an append-only target
+//! needs nothing else of ours.
+
+use std::process::ExitCode;
+
+use clap::Parser;
+use plasmavmc_types::{Keep, Repository};
+
+/// Works on the repositories of PlasmaVMC's backups. For everything else, use 'plasmavmc backup'
+#[derive(Debug, Parser)]
+#[command(name = "plasmavmc-backup", version)]
+enum Command {
+    /// Started by the server: carries out the request on standard input
+    #[command(hide = true)]
+    Worker,
+    /// Delete old backups of plans, on the machine that has an append-only target
+    #[command(after_help = "Example:\n  RESTIC_PASSWORD=... plasmavmc-backup expire /srv/restic/vms --keep-daily 14")]
+    Expire(Expire),
+}
+
+#[derive(Debug, clap::Args)]
+struct Expire {
+    /// Its directory, or rest:URL. The key is in RESTIC_PASSWORD
+    repository: String,
+    /// Keep so many of the newest backups of each VM
+    #[arg(long, value_name = "N", default_value_t = Keep::USUAL.last)]
+    keep_last: u32,
+    /// Keep the last one of so many days
+    #[arg(long, value_name = "N", default_value_t = Keep::USUAL.daily)]
+    keep_daily: u32,
+    /// Keep the last one of so many weeks
+    #[arg(long, value_name = "N", default_value_t = Keep::USUAL.weekly)]
+    keep_weekly: u32,
+    /// Keep the last one of so many months
+    #[arg(long, value_name = "N", default_value_t = Keep::USUAL.monthly)]
+    keep_monthly: u32,
+    /// Keep the last one of so many years
+    #[arg(long, value_name = "N", default_value_t = Keep::USUAL.yearly)]
+    keep_yearly: u32,
+}
+
+fn main() -> anyhow::Result<ExitCode> {
+    let Command::Expire(flags) = Command::parse() else {
+        return Ok(plasmavmc_backup::serve());
+    };
+    let key = std::env::var("RESTIC_PASSWORD");
+    let repository = Repository {
+        url: flags.repository,
+        key: key.map_err(|_| anyhow::anyhow!("RESTIC_PASSWORD has to be a key of the repository"))?,
+        credentials: Default::default(),
+    };
+    let keep = Keep {
+        last: flags.keep_last,
+        daily: flags.keep_daily,
+        weekly: flags.keep_weekly,
+        monthly: flags.keep_monthly,
+        yearly: flags.keep_yearly,
+    };
+    println!("backups deleted: {}", plasmavmc_backup::expire(&repository, keep)?);
+    Ok(ExitCode::SUCCESS)
+}
