@@ -1,10 +1,12 @@
 //! Which backups and tests are due, and what is wrong with them.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU32;
+use std::time::Duration;
 
 use plasmavmc_types::{
-    BackupFailure, BackupPlan, BackupState, DiskWork, HostId, OperationId, RepositoryWork, ShortName, Task, VmId,
-    VmRecord, VmSpec,
+    BackupFailure, BackupPlan, BackupState, Disk, DiskWork, HostId, LastBackup, OperationId, RepositoryWork, ShortName,
+    Task, VmId, VmRecord, VmSpec,
 };
 
 use crate::points::{self, AtHome};
@@ -15,6 +17,10 @@ pub const TEST_LABEL: &str = "backup-test";
 /// A backup that has failed is tried again after this time, unless the next one is due earlier.
 const RETRY_MS: u64 = 10 * 60_000;
 const DAY_MS: u64 = 24 * 3_600_000;
+/// The part of the time in which a backup reads while guests use their disks.
+const USUAL_PERCENT: u32 = 5;
+/// However busy the guests keep the storage, the backup has to end.
+const SLOWEST_BLOCK: Duration = Duration::from_millis(500);
 
 /// People may give a VM this label, but hardly with this value.
 pub fn is_test(vm: VmId, spec: &VmSpec) -> bool {
@@ -206,6 +212,19 @@ pub fn problems(view: &ClusterView) -> BTreeMap<String, String> {
         }
     }
     found
+}
+
+/// The job from whose seal on the changes of a disk are enough for its next backup. `saved_bytes` is the size of the disk
+/// in the last one, if the repository still has that.
+pub fn changes_since(last: &LastBackup, disk: &Disk, size_bytes: u64, saved_bytes: Option<u64>) -> Option<OperationId> {
+    let is_same = *last.volumes.get(disk.name.as_str())? == disk.own_volume()? && saved_bytes == Some(size_bytes);
+    is_same.then_some(last.job)
+}
+
+/// How long a backup takes at least for a block that it has `read` in this time, while guests use their disks. Slow
+/// storage so gets longer pauses, and a slow target causes none.
+pub fn time_for_block(read: Duration, percent: Option<NonZeroU32>) -> Duration {
+    (read * 100 / percent.map_or(USUAL_PERCENT, NonZeroU32::get)).min(SLOWEST_BLOCK)
 }
 
 /// How well the VMs with disks are backed up.

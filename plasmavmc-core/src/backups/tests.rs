@@ -1,9 +1,9 @@
-use std::num::{NonZeroU32, NonZeroU64};
+use std::num::NonZeroU64;
 
-use plasmavmc_types::{BackupTarget, BootedBackup, Keep, LastBackup, OperationState, Repository};
+use plasmavmc_types::{BackupTarget, BootedBackup, Keep, OperationState, Repository};
 
 use super::*;
-use crate::points::tests::{change, name, with_disk, with_work};
+use crate::points::tests::{change, disk, name, with_disk, with_work};
 use crate::samples::{Cluster, host_id, operation_id};
 use crate::stored::Entry;
 
@@ -126,4 +126,24 @@ fn people_are_told_of_an_unconfirmed_key_and_of_failures() {
     assert_eq!(told.len(), 2, "{told:?}");
     assert_eq!(told[0], "the backup of VM vm2 to nas fails: no space");
     assert!(told[1].contains("backup target confirm nas"), "{told:?}");
+}
+
+#[test]
+fn only_the_same_volume_with_the_same_size_is_backed_up_incrementally() {
+    let (root, mut last) = (disk("root"), backed_up(0).last.unwrap());
+    assert_eq!(changes_since(&last, &root, 8, Some(8)), None);
+    last.volumes.insert("root".to_owned(), root.own_volume().unwrap());
+    let since = [Some(8), Some(4), None].map(|saved_bytes| changes_since(&last, &root, 8, saved_bytes));
+    assert_eq!(since, [Some(last.job), None, None]);
+    let swapped = Disk {
+        name: root.name,
+        ..disk("other")
+    };
+    assert_eq!(changes_since(&last, &swapped, 8, Some(8)), None);
+}
+
+#[test]
+fn a_backup_pauses_longer_on_slower_storage_but_always_gets_on() {
+    let ms = |read_ms, percent| time_for_block(Duration::from_millis(read_ms), NonZeroU32::new(percent)).as_millis();
+    assert_eq!([ms(3, 0), ms(20, 0), ms(900, 0), ms(40, 100)], [60, 400, 500, 40]);
 }

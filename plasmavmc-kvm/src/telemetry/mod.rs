@@ -23,7 +23,8 @@ use tokio::sync::oneshot;
 
 use crate::channel::{Channel, ChannelOptions, ChannelSender, Incoming, SocketError, SocketOwner};
 use history::{History, Usage, period, usage, usage_from};
-use process::{Counters, Outside};
+pub use process::Counters;
+use process::Outside;
 use session::{Heard, Session};
 
 /// One read of the channel. What a guest sends beyond it is dropped.

@@ -35,8 +35,13 @@ impl Counters {
         })
     }
 
+    /// What it has read from storage and written to it.
+    pub fn storage_bytes(self) -> u64 {
+        self.read_bytes.wrapping_add(self.written_bytes)
+    }
+
     /// The use since earlier counters, for a VM of this size.
-    pub fn since(self, before: Self, passed: Duration, vcpus: u32, memory_mb: u64) -> Outside {
+    pub(super) fn since(self, before: Self, passed: Duration, vcpus: u32, memory_mb: u64) -> Outside {
         let passed_ms = u64::try_from(passed.as_millis()).unwrap_or(u64::MAX).max(1);
         let per_second = |now: u64, before: u64| now.saturating_sub(before).saturating_mul(1000) / passed_ms;
         // QEMU uses some more than its guest has.

@@ -390,6 +390,7 @@ fn agent_config(config: &Config) -> AgentConfig {
         guest_agent: Some(vms.guest_agent.clone()).filter(|program| program.is_file()),
         storage_address: config.server.storage_address,
         resync_mb: config.server.resync_mb,
+        backup_percent: config.server.backup_percent,
         accelerator: vms.accel,
         capacity: CapacityRule {
             vcpus_per_cpu: vms.vcpus_per_cpu,

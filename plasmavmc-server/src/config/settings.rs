@@ -5,7 +5,7 @@
 //! the file.
 
 use std::net::IpAddr;
-use std::num::NonZeroU64;
+use std::num::{NonZeroU32, NonZeroU64};
 use std::path::PathBuf;
 
 use chainfire::transport::Address as Listen;
@@ -77,6 +77,10 @@ pub struct ServerSettings {
     /// limit]
     #[arg(long, value_name = "MIB")]
     pub resync_mb: Option<NonZeroU64>,
+    /// While guests on this host use their disks, a backup reads for only this part of the time. With 100, it never
+    /// pauses [default: 5]
+    #[arg(long, value_name = "PERCENT")]
+    pub backup_percent: Option<NonZeroU32>,
     /// More names that clients call this server by: of a proxy, or in a domain of your own. It answers by address, by
     /// its host name and by names of private networks, such as pve1.lan; under any other name a web page could call it
     #[arg(long, value_name = "NAME", value_delimiter = ',')]

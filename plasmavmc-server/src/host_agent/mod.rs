@@ -59,7 +59,7 @@ mod volumes;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::num::NonZeroU64;
+use std::num::{NonZeroU32, NonZeroU64};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -120,6 +120,8 @@ pub struct AgentConfig {
     pub storage_address: Option<IpAddr>,
     /// The most MiB per second with which the replica of a disk is brought up to date.
     pub resync_mb: Option<NonZeroU64>,
+    /// The part of the time in which a backup may read while guests use their disks.
+    pub backup_percent: Option<NonZeroU32>,
     pub capacity: CapacityRule,
     /// Number of QEMUs that may start at the same time; 0 means two per processor.
     pub launches: usize,
@@ -140,6 +142,7 @@ impl AgentConfig {
             qemu_img: None,
             storage_address: None,
             resync_mb: None,
+            backup_percent: None,
             capacity: CapacityRule::default(),
             launches: 0,
         }

@@ -15,7 +15,7 @@ use plasmavmc_proto::api::{
 };
 use plasmavmc_storage::content::{Reader, is_zero};
 use plasmavmc_types::{BackupState, DiskWork, LastBackup, RepositoryWork, ShortName, Task, VmId, VmRecord};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep_until, timeout};
 use tonic::{Request, Response, Status};
 
 use super::jobs::{Running, begin, begin_for};
@@ -69,8 +69,7 @@ pub async fn write(job: &Running, vm: VmId, target: &ShortName, plan: Option<&Sh
     let mut writer = Worker::start(&repository, Ask::Write(new)).await?;
     let before = writer.sizes().await?;
     let since = |name: &str, disk: &SealedDisk| {
-        let last = last.as_ref().filter(|_| before.get(name) == Some(&disk.size_bytes))?;
-        (*last.volumes.get(name)? == disk.disk.own_volume()?).then_some(last.job)
+        backups::changes_since(last.as_ref()?, &disk.disk, disk.size_bytes, before.get(name).copied())
     };
     let readers = disks.read(&sealed, since).await?;
     let read_bytes = readers.iter().map(|(_, reader, _)| reader.left_bytes()).sum();
@@ -116,11 +115,20 @@ fn summary(backup: &Backup, read_bytes: u64, sealed: &Sealed, problem: String) -
     told.join("; ")
 }
 
+/// Runs at full speed while the guests of this host leave their disks alone.
 async fn send_blocks(job: &Running, mut reader: Reader, writer: &mut Worker) -> Result<(), ApiError> {
+    let disks = disks_of(&job.place)?;
+    let (mut began, mut used_bytes) = (Instant::now(), disks.guests_storage_bytes());
     while let Some((start, block)) = reader.next().await.map_err(DisksError::from)? {
+        let next_at = began + backups::time_for_block(began.elapsed(), disks.backup_percent());
         let data: &[u8] = if is_zero(&block) { &[] } else { &block };
         writer.send(&Frame::Block(start), data).await?;
         job.advance(block.len());
+        let before = std::mem::replace(&mut used_bytes, disks.guests_storage_bytes());
+        if used_bytes != before {
+            sleep_until(next_at).await;
+        }
+        began = Instant::now();
     }
     Ok(())
 }

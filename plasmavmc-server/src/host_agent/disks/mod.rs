@@ -15,6 +15,7 @@ mod tidy;
 
 use std::collections::BTreeSet;
 use std::io;
+use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +29,7 @@ use plasmavmc_kvm::layers::{LayerError, on_disk};
 use plasmavmc_kvm::machine::MachineError;
 use plasmavmc_kvm::qmp::{ConnectError, QmpError};
 use plasmavmc_kvm::refused::Refused;
+use plasmavmc_kvm::telemetry::Counters;
 use plasmavmc_storage::content::Programs;
 use plasmavmc_storage::replica::{ReplicaError, StorageDaemon};
 use plasmavmc_types::{Disk, Generation, HostId, PoolName, VmId, VmSpec};
@@ -159,6 +161,18 @@ impl Disks {
                 ..StorageDaemon::default()
             },
         }
+    }
+
+    /// Changes whenever a guest on this host uses its disks.
+    pub fn guests_storage_bytes(&self) -> u64 {
+        let pid = |vm| Some(self.machines.machine(vm).ok()?.state().borrow().pid);
+        let counters = self.machines.vms().into_iter().filter_map(pid).filter_map(Counters::of);
+        counters.map(Counters::storage_bytes).fold(0, u64::wrapping_add)
+    }
+
+    /// See [`super::AgentConfig::backup_percent`].
+    pub fn backup_percent(&self) -> Option<NonZeroU32> {
+        self.provisioner.config.backup_percent
     }
 
     async fn catch_up(&self) -> Result<(), DisksError> {
