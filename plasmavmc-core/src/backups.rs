@@ -134,9 +134,7 @@ pub fn due(view: &ClusterView, host: HostId, now_ms: u64) -> Option<Task> {
 
 /// Once a day, the first host that is in contact frees the space of deleted backups.
 fn prune(view: &ClusterView, host: HostId, now_ms: u64) -> Option<Task> {
-    let mut hosts = view.hosts.iter();
-    let (first, _) = hosts.find(|(_, host)| host.session.as_ref().is_some_and(|session| session.value.is_open()))?;
-    let mut targets = view.backup_targets.iter().filter(|_| *first == host);
+    let mut targets = view.backup_targets.iter().filter(|_| points::is_first_host(view, host));
     let (target, _) = targets.find(|(name, target)| {
         let is_due = !target.value.is_append_only && now_ms.abs_diff(target.value.pruned_at_ms) >= DAY_MS;
         is_due && !is_in_use(view, name)

@@ -15,8 +15,8 @@
 use std::collections::BTreeSet;
 
 use plasmavmc_types::{
-    CopyState, Disk, DiskFormat, DiskWork, HostId, Job, ObservedState, OperationId, RestorePoints, ShortName, Snapshot,
-    Task, VmId, VmRecord,
+    CopyState, Disk, DiskFormat, DiskWork, HostId, Job, ObservedState, OperationId, OperationKind, PowerWanted,
+    RestorePoints, ShortName, Snapshot, Task, VmId, VmRecord,
 };
 
 use crate::code::Code;
@@ -130,6 +130,49 @@ pub fn holds_back(view: &ClusterView, vm: VmId) -> Option<&'static str> {
     }
 }
 
+/// Whether it falls to this host to do what any one host could: it is the first that is in contact.
+pub fn is_first_host(view: &ClusterView, host: HostId) -> bool {
+    let mut hosts = view.hosts.iter();
+    let first = hosts.find(|(_, host)| host.session.as_ref().is_some_and(|session| session.value.is_open()));
+    first.is_some_and(|(first, _)| *first == host)
+}
+
+/// The VMs that this host has to start, each with the job that has switched it off and then died.
+pub fn left_off(view: &ClusterView, host: HostId) -> Vec<(VmId, OperationId)> {
+    let stopped = |(id, vm): (&VmId, &VmView)| Some((*id, vm.points.as_ref()?.value.stopped_by?));
+    let is_left = |(vm, job): &(VmId, OperationId)| {
+        is_first_host(view, host) && jobs_of(view, *vm).all(|(open, _)| open.id != *job)
+    };
+    view.vms.iter().filter_map(stopped).filter(is_left).collect()
+}
+
+/// Adds to an operation what it means for [`RestorePoints::stopped_by`]. `job` is the one that orders it, if any. A stop or
+/// a start by anybody else overrules that job.
+pub fn note_order(
+    view: &ClusterView,
+    vm: VmId,
+    (kind, job): (OperationKind, Option<OperationId>),
+    write: Transaction,
+) -> Result<Transaction, Rejection> {
+    let mut points = of(view, vm);
+    let stopped_by = match kind {
+        OperationKind::Start if job.is_some() && job != points.stopped_by => {
+            return Err(not_now(
+                "OVERRULED",
+                "somebody has stopped or started it meanwhile".to_owned(),
+            ));
+        }
+        OperationKind::Start => None,
+        OperationKind::Stop { .. } => job,
+        _ => points.stopped_by,
+    };
+    if std::mem::replace(&mut points.stopped_by, stopped_by) == stopped_by {
+        return Ok(write);
+    }
+    let seen = view.vms.get(&vm).and_then(|vm| vm.points.as_ref());
+    Ok(write.expect_seen(Key::Points(vm), seen).put(Entry::Points(vm, points)))
+}
+
 fn not_now(reason: &'static str, message: String) -> Rejection {
     refusal(Code::FailedPrecondition, reason, message)
 }
@@ -175,6 +218,11 @@ impl<'a> AtHome<'a> {
 
     pub fn is_off(&self) -> bool {
         is_off(self.vm)
+    }
+
+    /// Also while it is off only because of a job.
+    pub fn is_meant_to_run(&self) -> bool {
+        self.record.value.power() == PowerWanted::On || of(self.view, self.id()).stopped_by.is_some()
     }
 
     /// The disks that were created for the VM, and that it writes.

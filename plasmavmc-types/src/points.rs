@@ -18,6 +18,8 @@ pub struct RestorePoints {
     pub sealing: Option<OperationId>,
     /// The files that this job has prepared are the VM's disks from now on. It starts once they have their final names.
     pub replacing: Option<OperationId>,
+    /// This job has switched the VM off to replace its disks. However it ends, the VM is started again.
+    pub stopped_by: Option<OperationId>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -151,10 +151,12 @@ pub fn shown(backend: &Backend, id: OperationId) -> Result<api::Operation, ApiEr
     shown.ok_or_else(|| ApiError::OperationNotFound(id.to_string()))
 }
 
-/// Stops, starts or deletes a VM for a job.
-pub async fn order(backend: &Backend, vm: VmId, kind: OperationKind, waits: bool) -> Result<(), ApiError> {
+/// Stops, starts or deletes a VM, and waits only for a stop. For `job`, see [`points::note_order`].
+pub async fn order(backend: &Backend, vm: VmId, kind: OperationKind, job: Option<OperationId>) -> Result<(), ApiError> {
+    let waits = matches!(kind, OperationKind::Stop { .. });
     let order = Order {
         force_delete: true,
+        job,
         ..Order::new(vm.to_string(), kind, waits, 0)
     };
     let caller = Caller {
@@ -171,6 +173,11 @@ pub async fn keep_working(place: Arc<Member>) {
     let plans = async {
         loop {
             ticks.tick().await;
+            for (vm, job) in backend.cache.read(|view| points::left_off(view, backend.host)) {
+                if let Err(error) = restore::start_again(backend, vm, job).await {
+                    tracing::debug!(%vm, %error, "it is not started again yet");
+                }
+            }
             if let Err(error) = follow_plans(backend).await {
                 tracing::debug!(%error, "a planned job has not begun");
             }
@@ -200,7 +207,7 @@ async fn follow_plans(backend: &Backend) -> Result<(), ApiError> {
         .cache
         .read(|view| (due(view).is_some(), backups::left_tests(view, backend.host)));
     for vm in left {
-        order(backend, vm, OperationKind::Delete, false).await?;
+        order(backend, vm, OperationKind::Delete, None).await?;
     }
     let decide = |view: &ClusterView| {
         let Some(task) = due(view) else { return Ok(None) };

@@ -14,7 +14,7 @@ use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::{self, RestoreBackupRequest};
 use plasmavmc_types::{
     AgentHealth, AgentPolicy, BackupState, BootedBackup, Disk, DiskWork, Generation, HostId, LastBackup, ObservedState,
-    OperationKind, PowerWanted, ShortName, Task, VmId, VmName, VmNumber, VmRecord, VmRecordParts, VmSpec,
+    OperationId, OperationKind, PowerWanted, ShortName, Task, VmId, VmName, VmNumber, VmRecord, VmRecordParts, VmSpec,
 };
 use tokio::time::timeout;
 use uuid::Uuid;
@@ -194,12 +194,11 @@ pub async fn replace_disks(
         let decide =
             |view: &ClusterView| Ok::<_, ApiError>(disks.at_home(view, vm)?.replace(id, snapshots(view)?, wall_ms()));
         backend.catch_up().await?;
-        let is_on =
-            |view: &ClusterView| Ok::<_, ApiError>(AtHome::of(view, vm)?.record.value.power() == PowerWanted::On);
+        let is_on = |view: &ClusterView| Ok::<_, ApiError>(AtHome::of(view, vm)?.is_meant_to_run());
         let was_on = backend.cache.read(|view| decide(view).and_then(|_| is_on(view)))?;
         let replaced = async {
             if was_on {
-                order(backend, vm, OperationKind::Stop { force: true }, true).await?;
+                order(backend, vm, OperationKind::Stop { force: true }, Some(id)).await?;
             }
             // If it is not off by then, the commit says so.
             let _ = timeout(OFF_WITHIN, backend.wait_for(|view| decide(view).transpose())).await;
@@ -210,9 +209,10 @@ pub async fn replace_disks(
             Ok::<_, ApiError>(disks.finish_replacement(vm).await?)
         };
         let replaced = replaced.await;
-        match was_on {
+        let is_noted = backend.cache.read(|view| points::of(view, vm).stopped_by == Some(id));
+        match is_noted {
             true => replaced
-                .and(order(backend, vm, OperationKind::Start, false).await)
+                .and(start_again(backend, vm, id).await)
                 .map(|()| "the VM starts again"),
             false => replaced.map(|()| "the VM stays off"),
         }
@@ -221,6 +221,22 @@ pub async fn replace_disks(
         .await
         .map_err(|stopped| ApiError::Internal(stopped.to_string()))??
         .to_owned())
+}
+
+/// Starts a VM that this job has switched off. Unless that is refused for good, a failure leaves it to be tried again.
+pub async fn start_again(backend: &Backend, vm: VmId, job: OperationId) -> Result<(), ApiError> {
+    let started = order(backend, vm, OperationKind::Start, Some(job)).await;
+    if let Err(ApiError::Rejected(refused)) = &started
+        && refused.code != Code::Aborted
+        && refused.reason != "VM_STOPPING"
+    {
+        let is_noted = |view: &ClusterView| points::of(view, vm).stopped_by == Some(job);
+        let forget = |view: &ClusterView| points::edit(view, vm, |points| points.stopped_by = None);
+        backend
+            .change(|view| Ok(forget(view).filter(|_| is_noted(view))))
+            .await?;
+    }
+    started
 }
 
 /// Stores a new VM whose disks the job has prepared on this host.
@@ -234,7 +250,7 @@ pub async fn create(
         .await?;
     disks_of(&job.place)?.finish_replacement(vm).await?;
     if start {
-        order(backend, vm, OperationKind::Start, false).await
+        order(backend, vm, OperationKind::Start, None).await
     } else {
         Ok(())
     }

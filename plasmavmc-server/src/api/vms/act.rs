@@ -6,6 +6,7 @@ use std::num::NonZeroU64;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::lifecycle::{Admission, Rejection, admit, admit_delete};
 use plasmavmc_core::placement::lacks_at_home;
+use plasmavmc_core::points;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::{migration, plan, visible};
 use plasmavmc_proto::api;
@@ -44,6 +45,8 @@ pub struct Order {
     /// 0: the default.
     pub timeout_s: u32,
     pub waits: bool,
+    /// The job that stops the VM to replace its disks, or starts it again.
+    pub job: Option<OperationId>,
 }
 
 impl Order {
@@ -59,6 +62,7 @@ impl Order {
             generation: 0,
             timeout_s,
             waits,
+            job: None,
         }
     }
 
@@ -104,7 +108,13 @@ async fn begun(backend: &Backend, order: &Order, asked: &Asked) -> Result<Operat
         let id = OperationId::from_uuid(Uuid::new_v4());
         let write = match order.is_cold {
             true => cold_move(backend, order, id, asked)?,
-            false => decide(backend, order, id)?.write(order, id, asked),
+            false => {
+                let decided = decide(backend, order, id)?;
+                let (vm, write) = (decided.vm, decided.write(order, id, asked));
+                backend
+                    .cache
+                    .read(|view| points::note_order(view, vm, (order.kind, order.job), write))?
+            }
         };
         match failpoint::ORDER.around(commit(&*backend.kv, write)).await {
             Ok(committed) => {

@@ -47,6 +47,7 @@ pub fn of_vm() -> RestorePoints {
         backups: [(name("nas"), state)].into(),
         sealing: None,
         replacing: Some(job),
+        stopped_by: Some(job),
     }
 }
 

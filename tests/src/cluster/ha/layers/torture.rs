@@ -171,10 +171,10 @@ impl Torture<'_> {
         };
         let (snapshot, backup) = (any(&self.snapshots), any(&self.backups));
         let is_full = self.snapshots.len() >= MOST_SNAPSHOTS;
-        match (if is_full { 0 } else { random.random_range(0..14) }, snapshot, backup) {
+        match (if is_full { 0 } else { random.random_range(0..15) }, snapshot, backup) {
             (0..2, Some((name, _)), _) => (Step::Merge, format!("vm snapshot delete {VM} {name}"), None),
             (2..4, Some((name, moment)), _) => (Step::Revert, format!("vm snapshot revert {VM} {name}"), Some(moment)),
-            (4, _, Some((id, moment))) => (
+            (4 | 14, _, Some((id, moment))) => (
                 Step::Restore,
                 format!("backup restore {VM} --backup {id}"),
                 Some(moment),
@@ -254,8 +254,6 @@ impl Torture<'_> {
             open => Err(format!("{open:?}")),
         };
         until("all jobs to end", PROTECTED_WITHIN, is_quiet).await?;
-        // A server that dies while it replaces the disks leaves the VM off.
-        script(self.cluster, 0, &format!("soon plasmavmc vm start {VM}")).await?;
         self.journal.writes().await?;
         self.vm = until_protected(&client, &self.vm.id).await?;
         self.journal.writes().await.map(drop)
