@@ -3,22 +3,27 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
+use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{
-    AddBackupTargetRequest, AddBackupTargetResponse, BackupPlan, BackupState, CheckBackupTargetRequest,
+    AddBackupTargetRequest, AddBackupTargetResponse, AgentPolicy, BackupPlan, BackupState, CheckBackupTargetRequest,
     ConfirmBackupKeyRequest, CreateBackupRequest, DeleteBackupPlanRequest, DeleteBackupRequest,
     GetBackupSettingsRequest, ListBackupStatesRequest, ListBackupsRequest, Operation, RemoveBackupTargetRequest,
-    RestoreBackupRequest, RestoreSettingsRequest, TestBackupRequest, VmBackup,
+    RestoreBackupRequest, RestoreSettingsRequest, StartVmRequest, TestBackupRequest, VmBackup,
 };
 
-use crate::args::{AccessArgs, BackupCommand, PlanArgs, PlanCommand, RestoreArgs, TargetCommand, WaitArgs};
+use crate::args::{
+    AccessArgs, BackupCommand, Milestone, PlanArgs, PlanCommand, RestoreArgs, TargetCommand, WaitArgs, WhichBackup,
+};
 use crate::context::Context;
 use crate::failure::{Exit, Failure, subject_of};
 use crate::show::{age, backups_table, now_ms, plans_table, short_id, states_table, targets_table};
-use crate::vm::{confirm, current, read_text};
+use crate::vm::{confirm, current, reach, read_text};
 use crate::{password, progress};
 
 /// The name of the target of a cluster that is restored, unless another one is given.
 const USUAL_TARGET: &str = "backups";
+/// A temporary VM has this label, with its id as the value.
+const OPEN_LABEL: &str = "backup-open";
 
 pub async fn run(context: &Context, command: BackupCommand) -> Result<(), Failure> {
     let (client, screen) = (&context.client, &context.screen);
@@ -48,6 +53,7 @@ pub async fn run(context: &Context, command: BackupCommand) -> Result<(), Failur
             .await
         }
         BackupCommand::Restore(args) => restore(context, args).await,
+        BackupCommand::Open(which) => open(context, &which).await,
         BackupCommand::RestoreCluster {
             from,
             target,
@@ -144,49 +150,103 @@ async fn create(
     each(context, vms.into_iter().map(|vm| (vm, ())).collect(), back_up).await
 }
 
-async fn restore(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
-    let (vm, target) = (args.vm, args.target.target);
-    let backups = list(context, vm.clone(), target.clone()).await?;
-    let existing = match current(context, "look at the VM", &vm).await {
+/// The backup that is meant, and whether its VM still exists.
+async fn find(context: &Context, which: &WhichBackup) -> Result<(VmBackup, bool), Failure> {
+    let vm = &which.vm;
+    let backups = list(context, vm.clone(), which.target.target.clone()).await?;
+    let existing = match current(context, "look at the VM", vm).await {
         Err(failure) if failure.exit() == Exit::NotFound => None,
         found => Some(found?.id),
     };
-    let is_meant = |backup: &&VmBackup| {
-        args.backup
-            .as_ref()
-            .is_none_or(|id| !id.is_empty() && backup.id.starts_with(id))
+    let is_meant = |backup: &VmBackup| {
+        let id = which.backup.as_ref();
+        id.is_none_or(|id| !id.is_empty() && backup.id.starts_with(id))
     };
     // An earlier VM may have had the same name.
-    let best = backups
-        .iter()
-        .filter(is_meant)
-        .max_by_key(|backup| existing.as_ref() == Some(&backup.vm_id));
+    let exists = |backup: &VmBackup| existing.as_ref() == Some(&backup.vm_id);
+    let best = backups.into_iter().filter(is_meant).max_by_key(exists);
     let backup = best.ok_or_else(|| Failure::Backups {
         what: format!("there is no such backup of {vm}: 'plasmavmc backup list' shows those there are"),
         exit: Exit::NotFound,
     })?;
-    let (id, age) = (short_id(&backup.id), age(now_ms(), backup.created_at_ms));
-    if existing.as_ref() == Some(&backup.vm_id) && args.new_name.is_none() && !args.yes {
-        confirm(&format!(
-            "Discard what {vm} has written in the last {age}, and its snapshots? (--as NAME would not.)"
-        ))?;
-    }
+    let (id, age, exists) = (
+        short_id(&backup.id),
+        age(now_ms(), backup.created_at_ms),
+        exists(&backup),
+    );
     context
         .screen
         .note(&format!("backup {id} of {} is {age} old", backup.vm_name));
+    Ok((backup, exists))
+}
+
+async fn restore(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
+    let (vm, (backup, exists)) = (&args.which.vm, find(context, &args.which).await?);
+    if exists && args.new_name.is_none() && !args.yes {
+        confirm(&format!(
+            "Discard what {vm} has written since then, and its snapshots? (--as NAME would not.)"
+        ))?;
+    }
     let request = RestoreBackupRequest {
-        id: backup.id.clone(),
-        target,
+        id: backup.id,
+        target: backup.target,
         new_name: args.new_name.unwrap_or_default(),
         host: args.host.unwrap_or_default(),
         start: args.start,
         request_id: context.request_id(),
+        temporary: false,
     };
     let operation = context
         .client
         .ask_patiently(&format!("restore vm {vm}"), request)
         .await?;
     progress::finish(context, operation, args.wait, restored).await
+}
+
+/// Prints only the name of the temporary VM on standard output.
+async fn open(context: &Context, which: &WhichBackup) -> Result<(), Failure> {
+    let (backup, _) = find(context, which).await?;
+    let name = format!("backup-{}", short_id(&backup.id));
+    let vm = match current(context, "look at the VM", &name).await {
+        Err(failure) if failure.exit() == Exit::NotFound => {
+            let request = RestoreBackupRequest {
+                id: backup.id,
+                target: backup.target,
+                new_name: name.clone(),
+                temporary: true,
+                request_id: context.request_id(),
+                ..RestoreBackupRequest::default()
+            };
+            let begun = context.client.ask_patiently("open the backup", request).await?;
+            context.screen.note(&progress::to_end(context, begun).await?.step);
+            current(context, "look at the VM", &name).await?
+        }
+        open_already => open_already?,
+    };
+    let spec = vm.spec.clone().unwrap_or_default();
+    if spec.labels.get(OPEN_LABEL) != Some(&vm.id) {
+        return Err(Failure::Usage(format!(
+            "another VM has the name {name}: rename it first"
+        )));
+    }
+    // It may have been shut down since it was opened.
+    if matches!(vm.state(), State::Stopped | State::Failed) {
+        let start = StartVmRequest {
+            id: vm.id.clone(),
+            ..StartVmRequest::default()
+        };
+        context.client.ask(&format!("start vm {name}"), start).await?;
+    }
+    context.screen.note(&format!(
+        "  look around:     plasmavmc guest exec {name} -- ls /etc\n  \
+           copy a file:     plasmavmc guest cp {name}:/etc/fstab .\n  \
+           without agent:   plasmavmc vm console {name}\n  \
+           when done:       plasmavmc vm delete {name} --force"
+    ));
+    if spec.agent() != AgentPolicy::None {
+        reach(context, &name, Milestone::Agent).await?;
+    }
+    context.screen.one(&vm, || name.clone())
 }
 
 fn restored(ended: &Operation) -> String {

@@ -14,6 +14,8 @@ use crate::view::ClusterView;
 
 /// The label of a VM that exists only to boot a backup. Its value is the VM's id, which is also that of the job.
 pub const TEST_LABEL: &str = "backup-test";
+/// The same for a VM from which people copy files. It is deleted after a day.
+pub const OPEN_LABEL: &str = "backup-open";
 /// A backup that has failed is tried again after this time, unless the next one is due earlier.
 const RETRY_MS: u64 = 10 * 60_000;
 const DAY_MS: u64 = 24 * 3_600_000;
@@ -22,24 +24,31 @@ const USUAL_PERCENT: u32 = 5;
 /// However busy the guests keep the storage, the backup has to end.
 const SLOWEST_BLOCK: Duration = Duration::from_millis(500);
 
-/// People may give a VM this label, but hardly with this value.
-pub fn is_test(vm: VmId, spec: &VmSpec) -> bool {
+/// People may give a VM these labels, but hardly with this value.
+fn is_marked(vm: VmId, spec: &VmSpec, label: &str) -> bool {
     let mut labels = spec.labels.iter();
-    labels.any(|(key, value)| key.as_str() == TEST_LABEL && value.as_str() == vm.to_string())
+    labels.any(|(key, value)| key.as_str() == label && value.as_str() == vm.to_string())
+}
+
+/// Whether a VM only shows what is in a backup.
+pub fn is_temporary(vm: VmId, spec: &VmSpec) -> bool {
+    is_marked(vm, spec, TEST_LABEL) || is_marked(vm, spec, OPEN_LABEL)
 }
 
 /// Whether a VM has data of its own.
 pub fn is_worth_saving(record: &VmRecord) -> bool {
-    !record.is_deleted() && !is_test(record.id(), record.spec()) && !record.spec().own_volumes().is_empty()
+    !record.is_deleted() && !is_temporary(record.id(), record.spec()) && !record.spec().own_volumes().is_empty()
 }
 
-/// The VMs of tests that are over, and that this host has to delete.
-pub fn left_tests(view: &ClusterView, host: HostId) -> Vec<VmId> {
+/// The temporary VMs that this host has to delete.
+pub fn expired_vms(view: &ClusterView, host: HostId, now_ms: u64) -> Vec<VmId> {
     let is_left = |record: &&VmRecord| {
         let (vm, job) = (record.id(), OperationId::from_uuid(record.id().as_uuid()));
-        let is_ours = is_test(vm, record.spec());
+        let has_ended = view.jobs.get(&job).is_none_or(|job| job.value.is_ended());
+        let is_old = now_ms.saturating_sub(record.created_at_ms()) >= DAY_MS;
+        let has = |label| is_marked(vm, record.spec(), label);
         let is_here = view.vms.get(&vm).is_some_and(|vm| vm.concerns(host));
-        is_ours && is_here && !record.is_deleted() && view.jobs.get(&job).is_none_or(|job| job.value.is_ended())
+        is_here && !record.is_deleted() && (has_ended && has(TEST_LABEL) || is_old && has(OPEN_LABEL))
     };
     view.vm_records().filter(is_left).map(VmRecord::id).collect()
 }

@@ -14,7 +14,7 @@ use plasmavmc_types::{
 };
 
 use crate::addresses::with_addresses;
-use crate::backups::TEST_LABEL;
+use crate::backups::{OPEN_LABEL, TEST_LABEL};
 use crate::code::Code;
 use crate::lifecycle::{Rejection, refusal};
 use crate::placement::{Loads, Roll};
@@ -34,6 +34,8 @@ pub enum Purpose {
     Copy,
     /// A VM without a network, which only shows that the guest boots.
     Test,
+    /// A VM without a network, from which people copy files.
+    Open,
 }
 
 /// A specification that fits this cluster, and what had to change for that.
@@ -57,8 +59,10 @@ pub fn adapted(
         if purpose != Purpose::Same {
             make_distinct(fields, vm);
         }
-        if purpose == Purpose::Test {
-            isolate(fields, vm);
+        match purpose {
+            Purpose::Test => isolate(fields, vm, TEST_LABEL),
+            Purpose::Open => isolate(fields, vm, OPEN_LABEL),
+            Purpose::Same | Purpose::Copy => {}
         }
         drop_unknown_hosts(view, fields, &mut notes);
         let disks = fields.disks.iter().map(|disk| &disk.name);
@@ -132,13 +136,13 @@ fn make_distinct(fields: &mut VmSpecFields, vm: VmId) {
     fields.protected = false;
 }
 
-fn isolate(fields: &mut VmSpecFields, vm: VmId) {
+fn isolate(fields: &mut VmSpecFields, vm: VmId, label: &str) {
     let plain = VmSpecFields::new(fields.name.clone(), 1, 1);
     fields.nics.clear();
     fields.allowed_ports = None;
     fields.affinity = plain.affinity;
     fields.depends_on.clear();
-    fields.labels = LabelKey::new(TEST_LABEL)
+    fields.labels = LabelKey::new(label)
         .ok()
         .zip(LabelValue::new(vm.to_string()).ok())
         .into_iter()

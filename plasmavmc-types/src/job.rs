@@ -73,6 +73,11 @@ pub enum DiskWork {
         backup: String,
         start: bool,
     },
+    /// Creates a VM without a network, from which people copy files.
+    Open {
+        target: ShortName,
+        backup: String,
+    },
     /// Boots the last backup in a VM of its own.
     Test {
         target: ShortName,
@@ -99,7 +104,7 @@ impl DiskWork {
             Self::Snapshot { .. } => "snapshot",
             Self::Revert { .. } => "revert",
             Self::Backup { .. } => "backup",
-            Self::Restore { .. } | Self::Recreate { .. } => "restore",
+            Self::Restore { .. } | Self::Recreate { .. } | Self::Open { .. } => "restore",
             Self::Test { .. } => "backup-test",
             Self::Export => "export",
             Self::Import => "import",
@@ -112,6 +117,7 @@ impl DiskWork {
             Self::Backup { target, .. }
             | Self::Restore { target, .. }
             | Self::Recreate { target, .. }
+            | Self::Open { target, .. }
             | Self::Test { target } => Some(target),
             Self::Snapshot { .. } | Self::Revert { .. } | Self::Export | Self::Import => None,
         }

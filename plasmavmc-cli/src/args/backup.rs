@@ -123,6 +123,12 @@ pub enum BackupCommand {
         after_help = "Examples:\n  plasmavmc backup restore web\n  plasmavmc backup restore web --backup 1a2b3c4d --as web-yesterday --start"
     )]
     Restore(RestoreArgs),
+    /// Get single files back: boot a backup in a temporary VM, from which 'guest cp' copies them
+    ///
+    /// The original is not touched. The temporary VM has no network, needs as much room as the original, and is deleted
+    /// after a day.
+    #[command(after_help = "Examples:\n  plasmavmc backup open web\n  plasmavmc backup open web --backup 1a2b3c4d")]
+    Open(WhichBackup),
     /// Give a new cluster the networks, users, plans and VMs of a lost one
     ///
     /// Add the target first, with its key. Nothing that this cluster has is replaced, so the command can be repeated.
@@ -155,12 +161,20 @@ pub enum BackupCommand {
 }
 
 #[derive(Debug, Args)]
-pub struct RestoreArgs {
+pub struct WhichBackup {
     /// By id, vmid or name. It may be deleted
     pub vm: String,
     /// Its id, as `backup list` shows it [default: the newest one]
     #[arg(long, value_name = "ID")]
     pub backup: Option<String>,
+    #[command(flatten)]
+    pub target: TargetArg,
+}
+
+#[derive(Debug, Args)]
+pub struct RestoreArgs {
+    #[command(flatten)]
+    pub which: WhichBackup,
     /// Make another VM with this name and new network addresses, and leave the original alone
     #[arg(long = "as", value_name = "NAME")]
     pub new_name: Option<String>,
@@ -173,8 +187,6 @@ pub struct RestoreArgs {
     /// Do not ask for confirmation
     #[arg(short, long)]
     pub yes: bool,
-    #[command(flatten)]
-    pub target: TargetArg,
     #[command(flatten)]
     pub wait: WaitArgs,
 }

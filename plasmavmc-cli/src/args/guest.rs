@@ -48,8 +48,10 @@ pub enum GuestCommand {
         after_help = "Examples:\n  plasmavmc guest cp ./app.conf web:/etc/app.conf\n  plasmavmc guest cp web:/var/log/syslog ."
     )]
     Cp {
+        /// The file to copy
         #[arg(value_name = "FILE|VM:/PATH")]
         from: String,
+        /// Where it goes
         #[arg(value_name = "FILE|VM:/PATH")]
         to: String,
     },

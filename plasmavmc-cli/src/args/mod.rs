@@ -30,7 +30,7 @@ pub use alert::AlertCommand;
 pub use app::{AppArgs, AppCommand};
 pub use backup::{
     AccessArgs, BackupCommand, ImportCommand, PlanArgs, PlanCommand, ProxmoxArgs, RestoreArgs, SnapshotCommand,
-    TargetCommand,
+    TargetCommand, WhichBackup,
 };
 pub use cluster::{
     ClusterCommand, HostCommand, LeavingVms, NetworkCommand, PoolCommand, RemoveArgs, SshKeysArgs, TimingsArgs,

@@ -33,6 +33,7 @@ pub use file::read as read_text;
 pub use guest::{choose_keys, comment_of, keys_of};
 pub use in_turn::chosen;
 pub use look::{all_vms, current};
+pub use milestone::reach;
 pub use snapshot::before as snapshot_before;
 pub use ssh::{quoted, quoted_if_needed};
 

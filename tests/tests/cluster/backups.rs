@@ -45,6 +45,9 @@ fn a_backup_reads_what_has_changed_and_brings_back_everything() {
 
         plasmavmc backup restore web --backup ${first:0:8} --as old --start
         has old one; has old stays 20; has old goes 40; plasmavmc vm delete old --force
+        opened=$(plasmavmc backup open web --backup ${first:0:8}); has $opened one; plasmavmc vm stop $opened --force
+        [[ $(plasmavmc backup open web --backup ${first:0:8}) == $opened && $(plasmavmc backup status) != *$opened* ]]
+        plasmavmc vm delete $opened --force
         put web three 50; plasmavmc vm snapshot create web lost; plasmavmc backup restore web
         has web '' 50; has web '' 40; has web two; has web stays 20; says 'no snapshot' plasmavmc vm snapshot list web
         id=$(plasmavmc vm get web | grep '^id'); plasmavmc vm delete web --force

@@ -60,7 +60,7 @@ pub fn store(view: &ClusterView, id: OperationId, task: Task, host: HostId) -> R
     let host = match &task {
         Task::Disks {
             vm,
-            work: DiskWork::Recreate { .. } | DiskWork::Import,
+            work: DiskWork::Recreate { .. } | DiskWork::Open { .. } | DiskWork::Import,
             name,
         } => {
             if let Some((other, _)) = points::jobs_of(view, *vm).next() {
@@ -205,7 +205,7 @@ async fn follow_plans(backend: &Backend) -> Result<(), ApiError> {
     let due = |view: &ClusterView| backups::due(view, backend.host, wall_ms());
     let (is_due, left) = backend
         .cache
-        .read(|view| (due(view).is_some(), backups::left_tests(view, backend.host)));
+        .read(|view| (due(view).is_some(), backups::expired_vms(view, backend.host, wall_ms())));
     for vm in left {
         order(backend, vm, OperationKind::Delete, None).await?;
     }
@@ -231,6 +231,7 @@ async fn carry_out(job: &Running, task: &Task) -> Result<String, ApiError> {
             DiskWork::Recreate { target, backup, start } => {
                 restore::anew(job, (*vm, name), (target, backup), *start).await
             }
+            DiskWork::Open { target, backup } => restore::temporary(job, (*vm, name), (target, backup)).await,
             DiskWork::Test { target } => restore::test(job, *vm, target).await,
             // These are entered before they are stored.
             DiskWork::Export | DiskWork::Import => Err(lost()),

@@ -1,4 +1,4 @@
-//! Brings the disks of a backup back: to its VM, to a new one, or to one that only shows that the guest boots.
+//! Brings the disks of a backup back: to its VM, to a new one, or to a temporary one without a network.
 //!
 //! Must never: stop a VM or touch its disks before the whole backup has been read and written.
 
@@ -112,6 +112,10 @@ pub async fn begin(backend: &Backend, mut request: RestoreBackupRequest) -> Resu
     let asked = Asked::new("RestoreBackup", &std::mem::take(&mut request.request_id), &request)?;
     let (target, saved) = describe(backend, &request.target, &request.id).await?;
     let (vm, name) = match request.new_name.as_str() {
+        "" if request.temporary => {
+            let (field, problem) = ("new_name".to_owned(), "is needed for a temporary VM".to_owned());
+            return Err(ApiError::Field { field, problem });
+        }
         "" => (saved.backup.vm, VmName::new(saved.backup.name.as_str())?),
         name => (VmId::from_uuid(Uuid::new_v4()), VmName::new(name)?),
     };
@@ -125,12 +129,16 @@ pub async fn begin(backend: &Backend, mut request: RestoreBackupRequest) -> Resu
                 backend.host,
             ));
         }
-        let (record, _) = recreated(view, &saved, (vm, &name), purpose_of(&saved, vm))?;
+        let start = request.start;
+        let (purpose, work) = match request.temporary {
+            true => (Purpose::Open, DiskWork::Open { target, backup }),
+            false => (purpose_of(&saved, vm), DiskWork::Recreate { target, backup, start }),
+        };
+        let (record, _) = recreated(view, &saved, (vm, &name), purpose)?;
         let only = (!request.host.is_empty())
             .then(|| find_host(view, &request.host))
             .transpose()?;
-        let (name, start) = (name.clone(), request.start);
-        let work = DiskWork::Recreate { target, backup, start };
+        let name = name.clone();
         Ok((
             Task::Disks { vm, name, work },
             restored::host_for(view, &heard, &record, only)?,
@@ -287,6 +295,20 @@ pub async fn anew(
     let (reader, saved) = open(job.backend(), target, backup, true).await?;
     let mut told = recreate(job, (reader, &saved), vm, (purpose_of(&saved, vm.0), start)).await?;
     told.insert(0, if start { "the VM starts" } else { "the VM stays off" }.to_owned());
+    Ok(told.join("; "))
+}
+
+pub async fn temporary(
+    job: &Running,
+    vm: (VmId, &VmName),
+    (target, backup): (&ShortName, &str),
+) -> Result<String, ApiError> {
+    let (reader, saved) = open(job.backend(), target, backup, true).await?;
+    let mut told = recreate(job, (reader, &saved), vm, (Purpose::Open, true)).await?;
+    told.insert(
+        0,
+        "the VM starts without a network, and is deleted after a day".to_owned(),
+    );
     Ok(told.join("; "))
 }
 

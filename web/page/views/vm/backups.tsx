@@ -121,6 +121,9 @@ function List({ vm, backups }: { vm: Vm; backups?: VmBackup[] }) {
                 onClick={() => open(<RestoreAsNew backup={backup} />)}
               >
                 Restore as a new VM…
+              </button>{' '}
+              <button aria-label={`Get files from ${shortId(backup)}`} onClick={() => boot(backup)}>
+                Get files…
               </button>
             </>
           ),
@@ -137,6 +140,17 @@ function restoreInPlace(vm: Vm, backup: VmBackup) {
   confirm(`Restore ${vm.name} from backup ${shortId(backup)}?`, consequence, 'Restore', () =>
     api.backups.restoreBackup({ id: backup.id, target: backup.target }),
   );
+}
+
+function boot(backup: VmBackup) {
+  const newName = `backup-${shortId(backup)}`;
+  const consequence =
+    `It starts as the VM ${newName}, without a network, and is deleted after a day. ` +
+    `Copy files out of it with: plasmavmc guest cp ${newName}:/PATH .`;
+  confirm(`Boot backup ${shortId(backup)} in a temporary VM?`, consequence, 'Boot', async () => {
+    await api.backups.restoreBackup({ id: backup.id, target: backup.target, newName, temporary: true });
+    go('');
+  });
 }
 
 function RestoreAsNew({ backup }: { backup: VmBackup }) {
