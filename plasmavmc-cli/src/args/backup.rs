@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use plasmavmc_types::Keep;
 
 use super::WaitArgs;
-use crate::parse::{parse_duration, parse_label, parse_vm};
+use crate::parse::{parse_duration, parse_label, parse_size_mb, parse_vm};
 
 #[derive(Debug, Subcommand)]
 pub enum SnapshotCommand {
@@ -341,6 +341,35 @@ pub enum ImportCommand {
         after_help = "Examples:\n  plasmavmc import proxmox root@pve1 100\n  plasmavmc import proxmox root@pve1 101 --pool fast --network lan --yes"
     )]
     Proxmox(ProxmoxArgs),
+    /// Make a VM from files on this machine: an OVA or OVF file, a definition of libvirt's, or disks
+    ///
+    /// The original has to be off, and is only read. This machine needs qemu-img. A guest from VMware, VirtualBox or
+    /// Hyper-V gets SATA disks and e1000 cards, for which it has drivers.
+    #[command(
+        after_help = "Examples:\n  plasmavmc import file appliance.ova\n  plasmavmc import file web.xml\n  plasmavmc import file system.vmdk data.vmdk --name shop --memory 4G --uefi"
+    )]
+    File(FileArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct FileArgs {
+    /// One .ova, .ovf or .xml (of 'virsh dumpxml'), or the disks of one VM: .vmdk, .vdi, .vhd, .vhdx, .qcow2, .raw, .img
+    #[arg(value_name = "FILE", required = true)]
+    pub files: Vec<PathBuf>,
+    /// Instead of the number in the file
+    #[arg(long, value_name = "N")]
+    pub vcpus: Option<u32>,
+    /// Instead of the size in the file, such as 4G
+    #[arg(long, value_name = "SIZE", value_parser = parse_size_mb)]
+    pub memory: Option<u64>,
+    /// The guest boots with UEFI
+    #[arg(long)]
+    pub uefi: bool,
+    /// The guest has virtio drivers, so give it these faster disks and cards
+    #[arg(long)]
+    pub virtio: bool,
+    #[command(flatten)]
+    pub arrival: ArrivalArgs,
 }
 
 #[derive(Debug, Args)]
@@ -350,6 +379,16 @@ pub struct ProxmoxArgs {
     pub login: String,
     /// The number of the VM there
     pub id: u32,
+    #[command(flatten)]
+    pub arrival: ArrivalArgs,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    pub yes: bool,
+}
+
+/// What an imported VM is here.
+#[derive(Debug, Args)]
+pub struct ArrivalArgs {
     /// Its name here [default: as there]
     #[arg(long)]
     pub name: Option<String>,
@@ -359,7 +398,7 @@ pub struct ProxmoxArgs {
     /// The host for it [default: the best one]
     #[arg(long)]
     pub host: Option<String>,
-    /// Connect all its cards to this network [default: lan for vmbr0, otherwise one named after bridge and VLAN]
+    /// Connect all its cards to this network [default: lan for those on a bridge, otherwise private]
     #[arg(long, value_name = "NAME")]
     pub network: Option<String>,
     /// Import it although it has a TPM or devices of its host, which are left out
@@ -368,7 +407,4 @@ pub struct ProxmoxArgs {
     /// Leave it switched off here
     #[arg(long)]
     pub no_start: bool,
-    /// Do not ask for confirmation
-    #[arg(short, long)]
-    pub yes: bool,
 }

@@ -29,8 +29,8 @@ use crate::parse::parse_duration;
 pub use alert::AlertCommand;
 pub use app::{AppArgs, AppCommand};
 pub use backup::{
-    AccessArgs, BackupCommand, ImportCommand, PlanArgs, PlanCommand, ProxmoxArgs, RestoreArgs, SnapshotCommand,
-    TargetCommand, WhichBackup,
+    AccessArgs, ArrivalArgs, BackupCommand, FileArgs, ImportCommand, PlanArgs, PlanCommand, ProxmoxArgs, RestoreArgs,
+    SnapshotCommand, TargetCommand, WhichBackup,
 };
 pub use cluster::{
     ClusterCommand, HostCommand, LeavingVms, NetworkCommand, PoolCommand, RemoveArgs, SshKeysArgs, TimingsArgs,
@@ -165,7 +165,10 @@ pub enum Command {
     #[command(subcommand, after_help = "Example:\n  plasmavmc backup status")]
     Backup(BackupCommand),
     /// Move VMs here from other systems
-    #[command(subcommand, after_help = "Example:\n  plasmavmc import proxmox root@pve1 100")]
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  plasmavmc import proxmox root@pve1 100\n  plasmavmc import file appliance.ova"
+    )]
     Import(ImportCommand),
     /// Directories for disks on the hosts
     #[command(subcommand, after_help = "Example:\n  plasmavmc pool list")]

@@ -16,6 +16,8 @@ use crate::show::{self, Screen};
 use crate::vm::read_text;
 use environment::Environment;
 
+pub use names::allowed as allowed_name;
+
 /// What is wrong with a file, and in which line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {

@@ -1,4 +1,4 @@
-//! A VM comes from a Proxmox host, and goes back. The test plays that host: its files, `qm` and `pvesm`.
+//! VMs come from other systems, and go back. A test plays the Proxmox host: its files, `qm` and `pvesm`.
 
 use plasmavmc_tests::cluster::HostedCluster;
 use plasmavmc_tests::cluster::ha::layers::script;
@@ -97,5 +97,47 @@ plasmavmc vm start shop; says running plasmavmc vm list
 fn a_vm_comes_from_proxmox_with_its_last_writes_and_goes_back() {
     with(HostedCluster::build(1), async |cluster| {
         script(cluster, 0, &format!("{PROXMOX}{STEPS}")).await.map(drop)
+    });
+}
+
+const FILES: &str = r#"
+# Data at both ends, and across the border between two of the parts in which a disk is read.
+truncate -s 300M disk.raw; qemu-io -f raw disk.raw -c 'write -P 1 0 1M' -c 'write -P 2 255M 2M' -c 'write -P 3 307196k 4k'
+qemu-img convert -O vmdk -o subformat=streamOptimized disk.raw shop-disk1.vmdk; tar cf shop.ova shop.ovf shop-disk1.vmdk
+comes() { plasmavmc import file "${@:2}" --no-start; plasmavmc vm export $1 $1; cmp disk.raw $1/disk0.raw; }
+
+head -c -20000 shop.ova >cut.ova; refuses 'end is missing' plasmavmc import file cut.ova
+for format in qcow2 vmdk vdi; do
+    qemu-img convert -O $format disk.raw cut.$format; truncate -s -2M cut.$format; refuses 'end is missing' plasmavmc import file cut.$format
+done
+mkdir linked; cp shop.ovf linked; ln -s ../shop-disk1.vmdk linked; refuses 'no plain file' plasmavmc import file linked/shop.ovf
+qemu-img create -q -f qcow2 -b $LAB/disk.raw -F raw thief.qcow2; refuses 'rests on' plasmavmc import file thief.qcow2
+mkdir far; printf '# Disk DescriptorFile\nversion=1\nCID=1\nparentCID=ffffffff\ncreateType="vmfs"\nRW 8 VMFS "%s"\n' $LAB/disk.raw >far/shop-disk1.vmdk
+refuses 'rests on' plasmavmc import file far/shop-disk1.vmdk
+tar cf thief.ova shop.ovf -C far shop-disk1.vmdk; refuses 'no VMDK' plasmavmc import file thief.ova
+qemu-nbd --fork --pid-file $LAB/pid --socket $LAB/nbd -f raw disk.raw; trap 'kill $(<pid) 2>/dev/null || true' EXIT
+refuses 'in use' plasmavmc import file disk.raw --memory 128M; kill $(<pid); soon test ! -e nbd
+soon bash -c '[[ -z $(ls '$POOL') ]]'
+
+refuses 'network private works' plasmavmc import file shop.ova --network lan
+comes web-shop shop.ova; plasmavmc vm start web-shop; plasmavmc vm delete web-shop --force
+comes unpacked shop.ovf --name unpacked
+qemu-img convert -O vmdk -o subformat=twoGbMaxExtentFlat disk.raw flat.vmdk; comes flat flat.vmdk --memory 128M
+qemu-img convert -O vpc -o force_size=on disk.raw hyper.vhd; comes hyper hyper.vhd --memory 128M
+printf '\4' | dd of=hyper.vhd bs=1 seek=63 conv=notrunc status=none; refuses 'its parent' plasmavmc import file hyper.vhd
+
+# What goes out for libvirt comes back as the same VM, also with layers.
+id=$(plasmavmc vm get flat | grep '^id'); plasmavmc vm delete flat --force; mv flat out
+qemu-img create -q -f qcow2 -b disk0.raw -F raw out/top
+sed -i "s|flat/disk0.raw|out/top|; s/type='raw'/type='qcow2'/" out/libvirt.xml
+comes flat out/libvirt.xml; [[ $(plasmavmc vm get flat | grep '^id') == "$id" ]]
+"#;
+
+#[test]
+fn vms_come_from_ova_files_disks_and_libvirt_and_bring_no_other_file_along() {
+    with(HostedCluster::build(1), async |cluster| {
+        let ovf = include_str!("../../../plasmavmc-cli/src/import/tests/vmware.ovf");
+        std::fs::write(cluster.lab().directory().join("shop.ovf"), ovf)?;
+        script(cluster, 0, FILES).await.map(drop)
     });
 }

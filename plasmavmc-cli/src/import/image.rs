@@ -1,0 +1,247 @@
+//! Reads a disk image on this machine with qemu-img, a part at a time, so that it needs no room for a raw copy.
+//!
+//! Must never: let an image that may come from anybody name other files of this machine.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::{FileExt, FileTypeExt};
+use std::path::{Path, PathBuf};
+use std::process::{Output, Stdio};
+use std::time::{Duration, SystemTime};
+
+use rustix::fs::{SeekFrom, seek};
+use serde_json::{Value, json};
+use tokio::process::Command;
+use tokio::time::timeout;
+
+use crate::failure::Failure;
+
+/// So much room is needed in the directory for temporary files.
+pub const PART_BYTES: u64 = 256 << 20;
+const PIECE_BYTES: u64 = 512 << 10;
+const PART_WITHIN: Duration = Duration::from_secs(600);
+
+#[derive(Debug)]
+pub struct Image {
+    path: PathBuf,
+    modified: Option<SystemTime>,
+    /// The block node that reads it.
+    node: Value,
+    pub size_bytes: u64,
+}
+
+/// The raw content of a part of an image.
+pub struct Part {
+    file: File,
+    start: u64,
+    length: u64,
+    next: u64,
+}
+
+fn failed(path: &Path, why: impl ToString) -> Failure {
+    Failure::io(format!("read {}", path.display()), io::Error::other(why.to_string()))
+}
+
+fn modified(path: &Path) -> Option<SystemTime> {
+    path.metadata().and_then(|it| it.modified()).ok()
+}
+
+/// The first sector from `offset` on.
+fn head(path: &Path, offset: u64) -> Result<[u8; 512], Failure> {
+    let mut head = [0; 512];
+    let read = File::open(path).and_then(|file| file.read_exact_at(&mut head, offset));
+    read.map(|()| head).map_err(|error| match error.kind() {
+        io::ErrorKind::UnexpectedEof => failed(path, "it is too small for a disk"),
+        _ => failed(path, error),
+    })
+}
+
+/// Refuses what QEMU would read as zeros without a word.
+fn check_header(path: &Path, format: &str) -> Result<(), Failure> {
+    const DIFFERENCING: [u8; 4] = [0, 0, 0, 4];
+    let (head, length) = match format {
+        "vpc" | "vdi" => (head(path, 0)?, path.metadata().map_or(0, |it| it.len())),
+        _ => return Ok(()),
+    };
+    let number = |at: usize| u64::from(u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]));
+    if format == "vpc" && head.starts_with(b"conectix") && head[60..64] == DIFFERENCING {
+        return Err(failed(
+            path,
+            "it has only the changes since a snapshot. Merge it with its parent first",
+        ));
+    }
+    // Where its data begins, the size of a block, and how many it has.
+    let is_vdi = format == "vdi" && number(0x40) == 0xbeda_107f;
+    if is_vdi && length < number(0x158) + number(0x178) * number(0x184) {
+        return Err(failed(path, "its end is missing"));
+    }
+    Ok(())
+}
+
+fn file_node(path: &Path) -> Result<Value, Failure> {
+    let whole = path.canonicalize().and_then(|whole| Ok((whole.metadata()?, whole)));
+    let (metadata, whole) = whole.map_err(|error| failed(path, error))?;
+    let driver = if metadata.file_type().is_block_device() {
+        "host_device"
+    } else {
+        "file"
+    };
+    Ok(json!({ "driver": driver, "filename": whole.to_string_lossy() }))
+}
+
+async fn run(path: &Path, command: &mut Command) -> Result<Output, Failure> {
+    let ran = timeout(PART_WITHIN, command.stdin(Stdio::null()).kill_on_drop(true).output()).await;
+    let output = ran.map_err(|late| failed(path, late))?;
+    let output =
+        output.map_err(|error| failed(path, format!("this needs qemu-img (apt install qemu-utils): {error}")))?;
+    match String::from_utf8_lossy(&output.stderr).contains("\" lock") {
+        true => Err(failed(path, "it is in use. Shut its VM down first")),
+        false => Ok(output),
+    }
+}
+
+/// Returns what it prints.
+async fn qemu_img(path: &Path, command: &mut Command) -> Result<Vec<u8>, Failure> {
+    let output = run(path, command).await?;
+    let said = String::from_utf8_lossy(&output.stderr);
+    match output.status.success() {
+        true => Ok(output.stdout),
+        // Before that, it repeats the block node.
+        false => Err(failed(path, said.rsplit("}': ").next().unwrap_or_default().trim())),
+    }
+}
+
+impl Image {
+    /// `trusted` is the format that its owner's hypervisor has for it.
+    pub async fn open(path: &Path, trusted: Option<&str>) -> Result<Self, Failure> {
+        let ending = path.extension().map(|ending| ending.to_string_lossy().to_lowercase());
+        let format = match (trusted, ending.as_deref()) {
+            (Some(format), _) | (_, Some(format @ ("raw" | "qcow2" | "vmdk" | "vdi" | "vhdx"))) => format,
+            (_, Some("vhd")) => "vpc",
+            (_, Some("img") | None) if head(path, 0)?.starts_with(b"QFI\xfb") => "qcow2",
+            (_, Some("img") | None) => "raw",
+            _ => {
+                return Err(Failure::Usage(format!(
+                    "{} is neither a VM (.ova, .ovf, .xml) nor a disk (.vmdk, .vdi, .vhd, .vhdx, .qcow2, .raw, .img). \
+                     If it is compressed, unpack it first",
+                    path.display()
+                )));
+            }
+        };
+        let mut node = json!({ "driver": format, "file": file_node(path)? });
+        if format == "vpc" {
+            // Otherwise QEMU goes by the geometry for most programs' files, and leaves out the end.
+            node["force_size_calc"] = "current_size".into();
+        }
+        check_header(path, format)?;
+        Self::of(path, node, trusted.is_some()).await
+    }
+
+    /// A VMDK that is at this place in an archive.
+    pub async fn inside(archive: &Path, offset: u64, size: u64) -> Result<Self, Failure> {
+        // One without a size in its header is a list of other files.
+        if head(archive, offset)?
+            .strip_prefix(b"KDMV")
+            .is_none_or(|rest| rest[8..16] == [0; 8])
+        {
+            return Err(failed(
+                archive,
+                "a disk in it is no VMDK. Unpack it with tar, and import the .ovf file",
+            ));
+        }
+        let size = size.next_multiple_of(512);
+        let member = json!({ "driver": "raw", "offset": offset, "size": size, "file": file_node(archive)? });
+        Self::of(archive, json!({ "driver": "vmdk", "file": member }), false).await
+    }
+
+    async fn of(path: &Path, node: Value, is_trusted: bool) -> Result<Self, Failure> {
+        let (modified, mut command) = (modified(path), Command::new("qemu-img"));
+        command.args(["info", "--output=json"]).arg(format!("json:{node}"));
+        let info: Value =
+            serde_json::from_slice(&qemu_img(path, &mut command).await?).map_err(|error| failed(path, error))?;
+        let details = &info["format-specific"]["data"];
+        let directory = |file: &Path| Some(file.canonicalize().ok()?.parent()?.to_owned());
+        let is_member = node["file"]["driver"] == "raw";
+        let mut extents = details["extents"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|_| !is_member);
+        let is_own = |file: &Path| {
+            file.extension().is_some_and(|it| it.eq_ignore_ascii_case("vmdk"))
+                && !file.is_symlink()
+                && directory(file) == directory(path)
+        };
+        let outside = extents.find_map(|it| it["filename"].as_str().filter(|file| !is_own(file.as_ref())));
+        let other = outside
+            .or(info["backing-filename"].as_str())
+            .or(details["data-file"].as_str());
+        if let Some(other) = other.filter(|_| !is_trusted) {
+            let why = format!(
+                "it rests on the file {other}. If that is as it should be, make them one with 'qemu-img convert'"
+            );
+            return Err(failed(path, why));
+        }
+        let mut command = Command::new("qemu-img");
+        command.args(["check", "-q"]).arg(format!("json:{node}"));
+        // It wastes space, or its format has no check.
+        if !matches!(run(path, &mut command).await?.status.code(), Some(0 | 3 | 63)) {
+            return Err(failed(
+                path,
+                "it is damaged, or its end is missing: 'qemu-img check' says more",
+            ));
+        }
+        let size_bytes = info["virtual-size"].as_u64().filter(|size| *size > 0);
+        Ok(Self {
+            path: path.to_owned(),
+            modified,
+            node,
+            size_bytes: size_bytes.ok_or_else(|| failed(path, "it is empty"))?,
+        })
+    }
+
+    /// Whether the guest comes from a hypervisor with virtio devices, as far as the format shows.
+    pub fn is_of_qemu(&self) -> bool {
+        self.node["driver"] == "raw" || self.node["driver"] == "qcow2"
+    }
+
+    pub async fn part(&self, start: u64) -> Result<Part, Failure> {
+        let length = PART_BYTES.min(self.size_bytes - start);
+        let node = json!({ "driver": "raw", "offset": start, "size": length, "file": self.node });
+        let raw = tempfile::NamedTempFile::new().map_err(|error| Failure::io("create a temporary file", error))?;
+        let mut command = Command::new("qemu-img");
+        command
+            .args(["convert", "-O", "raw"])
+            .arg(format!("json:{node}"))
+            .arg(raw.path());
+        qemu_img(&self.path, &mut command).await?;
+        Ok(Part {
+            file: raw.into_file(),
+            start,
+            length,
+            next: 0,
+        })
+    }
+
+    /// Between two parts, nothing keeps a VM from starting with the image.
+    pub fn check_unchanged(&self) -> Result<(), Failure> {
+        let is_same = modified(&self.path) == self.modified;
+        is_same
+            .then_some(())
+            .ok_or_else(|| failed(&self.path, "it has changed meanwhile. Shut its VM down first"))
+    }
+}
+
+impl Part {
+    /// The next piece that has data, and where it is in the disk.
+    pub fn next(&mut self) -> io::Result<Option<(u64, Vec<u8>)>> {
+        let at = match seek(&self.file, SeekFrom::Data(self.next)) {
+            Err(rustix::io::Errno::NXIO) => return Ok(None),
+            found => found?,
+        };
+        let mut piece = vec![0; PIECE_BYTES.min(self.length - at) as usize];
+        self.file.read_exact_at(&mut piece, at)?;
+        self.next = at + piece.len() as u64;
+        Ok(Some((self.start + at, piece)))
+    }
+}

@@ -1,0 +1,115 @@
+//! What `virsh dumpxml` prints.
+
+use plasmavmc_proto::api::{DiskBus, Firmware};
+use roxmltree::Node;
+
+use super::described::{Described, DiskFile, PRIVATE, all, attribute, child, size_mb, text};
+
+/// The network of the hosts.
+const LAN: &str = "lan";
+
+pub fn read(domain: Node<'_, '_>) -> Result<Described, String> {
+    let mut found = Described::named(text(domain, "name"));
+    text(domain, "uuid").clone_into(&mut found.uuid);
+    let unit = Some(attribute(child(domain, "memory"), "unit")).filter(|unit| !unit.is_empty());
+    found.vm.memory_mb = size_mb(text(domain, "memory"), unit.unwrap_or("KiB"))?;
+    let counts = [attribute(child(domain, "vcpu"), "current"), text(domain, "vcpu")];
+    found.vm.vcpus = counts.iter().find_map(|count| count.parse().ok()).unwrap_or(1);
+    board(&mut found, child(domain, "os").ok_or("it has no <os>")?)?;
+    let mut order = Vec::new();
+    for device in child(domain, "devices").iter().flat_map(Node::children) {
+        match device.tag_name().name() {
+            "disk" if matches!(attribute(device, "device"), "" | "disk") => {
+                disk(&mut found, device)?;
+                let place = attribute(child(device, "boot"), "order").parse::<u32>().ok();
+                order.extend(place.zip(found.vm.disks.last().map(|disk| disk.name.clone())));
+            }
+            "disk" if attribute(device, "device") == "lun" => found.devices.push("a SCSI device".to_owned()),
+            "disk" => found
+                .notes
+                .push(format!("its {} drive is left out", attribute(device, "device"))),
+            "interface" => card(&mut found, device),
+            kind @ ("hostdev" | "tpm" | "filesystem" | "shmem") => found.devices.push(format!("<{kind}>")),
+            _ => {}
+        }
+    }
+    order.sort();
+    found.vm.boot_order = order.into_iter().map(|(_, disk)| disk).collect();
+    Ok(found)
+}
+
+fn board(found: &mut Described, os: Node<'_, '_>) -> Result<(), String> {
+    let (system, arch) = (child(os, "type"), attribute(child(os, "type"), "arch"));
+    if text(os, "type") != "hvm" || !["", "x86_64", "i686"].contains(&arch) {
+        return Err("it is no VM with the hardware of a PC".to_owned());
+    }
+    let is_q35 = attribute(system, "machine").contains("q35");
+    if !is_q35 {
+        "pc".clone_into(&mut found.vm.machine);
+    }
+    if child(os, "kernel").is_some() {
+        found.devices.push("a <kernel> from its host".to_owned());
+    }
+    if attribute(os, "firmware") == "efi" || attribute(child(os, "loader"), "type") == "pflash" {
+        let has_keys = |it: Node<'_, '_>| (attribute(it, "name"), attribute(it, "enabled")) == ("enrolled-keys", "yes");
+        // Whether it is on is in the variables, but only this firmware can enforce it.
+        let is_secure = attribute(child(os, "loader"), "secure") == "yes" || all(os, "feature").any(has_keys);
+        found.vm.set_firmware(match is_secure && is_q35 {
+            true => Firmware::UefiSecureBoot,
+            false => Firmware::Uefi,
+        });
+        found.uefi_vars = Some(text(os, "nvram")).filter(|path| !path.is_empty()).map(Into::into);
+    }
+    Ok(())
+}
+
+fn disk(found: &mut Described, disk: Node<'_, '_>) -> Result<(), String> {
+    let (source, target) = (child(disk, "source"), child(disk, "target"));
+    let name = attribute(target, "dev");
+    let path = ["file", "dev"]
+        .map(|kind| attribute(source, kind))
+        .into_iter()
+        .find(|path| !path.is_empty());
+    let path = path.ok_or_else(|| {
+        format!("disk {name} is neither a file nor a device. Make it one, and name it in <source file='...'/>")
+    })?;
+    if all(disk, "encryption").chain(all(disk, "slice")).next().is_some() {
+        return Err(format!(
+            "disk {name} is encrypted by its host, or a part of a file. Make it a plain file first"
+        ));
+    }
+    let bus = match attribute(target, "bus") {
+        "virtio" => DiskBus::VirtioBlk,
+        "scsi" => DiskBus::VirtioScsi,
+        "sata" => DiskBus::Sata,
+        other => {
+            found.notes.push(format!("disk {name} is on SATA instead of {other}"));
+            DiskBus::Sata
+        }
+    };
+    if child(disk, "shareable").or(child(disk, "readonly")).is_some() {
+        found.notes.push(format!(
+            "the VM gets a copy of disk {name} for itself, and may write it"
+        ));
+    }
+    // As libvirt does, because a guest could write the header of another format into a raw disk.
+    let format = Some(attribute(child(disk, "driver"), "type")).filter(|format| !format.is_empty());
+    let (path, format) = (path.into(), Some(format.unwrap_or("raw").to_owned()));
+    found.add_disk(bus, 0, Some(DiskFile { path, format }));
+    Ok(())
+}
+
+fn card(found: &mut Described, card: Node<'_, '_>) {
+    let network = match (attribute(card, "type"), attribute(child(card, "source"), "network")) {
+        ("hostdev", _) => return found.devices.push("a network card of its host".to_owned()),
+        ("user", _) | ("network", "default") => PRIVATE,
+        _ => LAN,
+    };
+    if child(card, "vlan").is_some() {
+        found
+            .notes
+            .push("its VLAN is left out; --network names a network that has it".to_owned());
+    }
+    let (model, mac) = (child(card, "model"), child(card, "mac"));
+    found.add_nic(network, attribute(model, "type"), attribute(mac, "address"));
+}

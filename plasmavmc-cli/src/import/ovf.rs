@@ -1,0 +1,107 @@
+//! The Open Virtualization Format, in which VMware and VirtualBox export VMs. An OVA file is a tar archive of it.
+//!
+//! Must never: name a file outside of the directory of the description, which may come from anybody.
+
+use plasmavmc_proto::api::{DiskBus, Firmware};
+use plasmavmc_types::MacAddress;
+use roxmltree::Node;
+
+use super::described::{Described, DiskFile, PRIVATE, all, attribute, child, size_mb, text};
+
+// The values of ResourceType.
+const PROCESSOR: &str = "3";
+const MEMORY: &str = "4";
+const ETHERNET: &str = "10";
+const DISK_DRIVE: &str = "17";
+const LOGICAL_DISK: &str = "31";
+
+pub fn read<'a>(envelope: Node<'a, 'a>) -> Result<Described, String> {
+    let system = child(envelope, "VirtualSystem").ok_or("it has no VM, or several: export each one by itself")?;
+    let names = [text(system, "Name"), attribute(system, "id")];
+    let mut found = Described::named(names.iter().find(|name| !name.is_empty()).unwrap_or(&"vm"));
+    let hardware = child(system, "VirtualHardwareSection").ok_or("it does not describe the hardware")?;
+    // An appliance may come in several sizes.
+    let sizes = || all(envelope, "Configuration");
+    let size = attribute(
+        sizes()
+            .find(|it| attribute(*it, "default") == "true")
+            .or(sizes().next()),
+        "id",
+    );
+    let applies = |item: &Node<'_, '_>| {
+        let only = attribute(*item, "configuration");
+        (only.is_empty() || only.split(' ').any(|id| id == size)) && matches!(attribute(*item, "bound"), "" | "normal")
+    };
+    let mut items: Vec<Node<'_, '_>> = hardware.children().filter(applies).collect();
+    // The guest boots from the first disk of the first controller.
+    items.sort_by_key(|item| ["Parent", "AddressOnParent"].map(|name| text(*item, name).parse::<u32>().ok()));
+    // VirtualBox has the addresses of its cards in a section of its own.
+    let mut adapters = all(system, "Adapter").filter(|it| attribute(*it, "enabled") == "true");
+    for item in items {
+        let (quantity, subtype) = (text(item, "VirtualQuantity"), text(item, "ResourceSubType"));
+        match text(item, "ResourceType") {
+            PROCESSOR => {
+                found.vm.vcpus = quantity
+                    .parse()
+                    .map_err(|_| format!("it has {quantity:?} processors"))?
+            }
+            MEMORY => found.vm.memory_mb = size_mb(quantity, text(item, "AllocationUnits"))?,
+            ETHERNET => {
+                let given = [text(item, "Address"), attribute(adapters.next(), "MACAddress")];
+                found.add_nic(PRIVATE, subtype, &given.into_iter().find_map(mac).unwrap_or_default());
+            }
+            DISK_DRIVE | LOGICAL_DISK => disk(&mut found, envelope, text(item, "HostResource"))?,
+            _ if subtype.contains("tpm") || subtype.contains("passthrough") && !subtype.contains("cdrom") => {
+                found.devices.push(subtype.to_owned());
+            }
+            _ => {}
+        }
+    }
+    let of_vmware =
+        all(hardware, "Config").any(|it| (attribute(it, "key"), attribute(it, "value")) == ("firmware", "efi"));
+    if of_vmware || all(system, "Firmware").any(|it| attribute(it, "type").starts_with("EFI")) {
+        found.vm.set_firmware(Firmware::Uefi);
+    }
+    if all(system, "Property").next().is_some() {
+        let note = "the guest does not get the properties of the appliance, such as a password or an address";
+        found.notes.push(note.to_owned());
+    }
+    Ok(found)
+}
+
+/// With colons between its digits, or without.
+fn mac(text: &str) -> Option<String> {
+    let digits = Some(text.replace(':', "")).filter(|digits| digits.len() == 12)?;
+    let [.., a, b, c, d, e, f] = u64::from_str_radix(&digits, 16).ok()?.to_be_bytes();
+    Some(MacAddress::new([a, b, c, d, e, f]).ok()?.to_string())
+}
+
+/// `resource` is of the form `ovf:/disk/ID`.
+fn disk<'a>(found: &mut Described, envelope: Node<'a, 'a>, resource: &str) -> Result<(), String> {
+    let id = resource.rsplit('/').next().unwrap_or_default();
+    let disk = all(envelope, "Disk").find(|disk| attribute(*disk, "diskId") == id);
+    let disk = disk.ok_or_else(|| format!("it does not describe its disk {resource:?}"))?;
+    // Every guest has a driver for this bus.
+    let (bus, reference) = (DiskBus::Sata, attribute(disk, "fileRef"));
+    let size_mb = size_mb(attribute(disk, "capacity"), attribute(disk, "capacityAllocationUnits"));
+    if reference.is_empty() {
+        found.add_disk(bus, size_mb?, None);
+        return Ok(());
+    }
+    let file = all(envelope, "File").find(|file| attribute(*file, "id") == reference);
+    let name = attribute(file, "href");
+    if name.is_empty() || name.contains('/') {
+        return Err(format!("its disk {name:?} is not a file beside it"));
+    }
+    if !matches!(attribute(file, "compression"), "" | "identity") || !attribute(file, "chunkSize").is_empty() {
+        return Err(format!(
+            "its disk {name} is compressed with gzip, or in pieces: unpack it, and import that file"
+        ));
+    }
+    if !name.contains('.') || name.starts_with('.') {
+        return Err(format!("the name of its disk {name} does not show a format"));
+    }
+    let (path, format) = (name.into(), None);
+    found.add_disk(bus, size_mb.unwrap_or(0), Some(DiskFile { path, format }));
+    Ok(())
+}

@@ -1,0 +1,128 @@
+//! Sends a new VM and the data of its disks to the cluster.
+
+use std::future::ready;
+use std::time::Duration;
+
+use plasmavmc_proto::api::transfer_service_client::TransferServiceClient;
+use plasmavmc_proto::api::{CreateVmRequest, DiskData, ImportVmRequest, ImportVmResponse, Operation};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Status, Streaming};
+
+use crate::args::ArrivalArgs;
+use crate::context::Context;
+use crate::failure::Failure;
+
+/// The host writes to its pool, and flushes at the end.
+const ANSWERS_WITHIN: Duration = Duration::from_secs(1200);
+
+/// The call that creates the VM. Dropping it leaves nothing in the cluster.
+pub struct Upload {
+    messages: mpsc::Sender<ImportVmRequest>,
+    answers: Streaming<ImportVmResponse>,
+}
+
+const DOING: &str = "import the VM";
+
+impl Upload {
+    /// Returns once the cluster has accepted the VM, and created its disks.
+    pub async fn begin(
+        context: &Context,
+        vm: &CreateVmRequest,
+        uuid: &str,
+        args: &ArrivalArgs,
+    ) -> Result<Self, Failure> {
+        let (messages, queue) = mpsc::channel(4);
+        let first = ImportVmRequest {
+            vm: Some(vm.clone()),
+            uuid: uuid.to_owned(),
+            host: args.host.clone().unwrap_or_default(),
+            confirm: true,
+            ..ImportVmRequest::default()
+        };
+        // The queue is empty.
+        let _ = messages.try_send(first);
+        let channel = context
+            .client
+            .go_round(DOING, None, |channel, _| ready(Ok(channel)))
+            .await?;
+        let called = TransferServiceClient::new(channel)
+            .import_vm(ReceiverStream::new(queue))
+            .await;
+        let answers = called.map_err(|status| with_advice(&status))?.into_inner();
+        let mut upload = Self { messages, answers };
+        upload.answer().await.map(|_| upload)
+    }
+
+    async fn answer(&mut self) -> Result<Operation, Failure> {
+        let answer = timeout(ANSWERS_WITHIN, self.answers.message())
+            .await
+            .unwrap_or(Ok(None));
+        let answer = answer.map_err(|status| Failure::refused(DOING, &status))?;
+        answer.and_then(|answer| answer.operation).ok_or_else(silent)
+    }
+
+    async fn send(&mut self, message: ImportVmRequest) -> Result<(), Failure> {
+        tokio::select! {
+            biased;
+            Ok(()) = self.messages.send(message) => Ok(()),
+            // The server has stopped reading, and says why.
+            answer = timeout(ANSWERS_WITHIN, self.answers.message()) => match answer {
+                Ok(Err(status)) => Err(Failure::refused(DOING, &status)),
+                _ => Err(silent()),
+            },
+        }
+    }
+
+    /// Without data, it only shows the server that this client is alive.
+    pub async fn write(&mut self, disk: &str, offset: u64, data: Vec<u8>) -> Result<(), Failure> {
+        let disk = disk.to_owned();
+        self.send(ImportVmRequest {
+            data: (!data.is_empty()).then_some(DiskData { disk, offset, data }),
+            ..ImportVmRequest::default()
+        })
+        .await
+    }
+
+    pub async fn write_uefi_vars(&mut self, uefi_vars: Vec<u8>) -> Result<(), Failure> {
+        self.send(ImportVmRequest {
+            uefi_vars,
+            ..ImportVmRequest::default()
+        })
+        .await
+    }
+
+    pub async fn confirm(&mut self) -> Result<(), Failure> {
+        self.send(ImportVmRequest {
+            confirm: true,
+            ..ImportVmRequest::default()
+        })
+        .await?;
+        self.answer().await.map(drop)
+    }
+
+    pub async fn complete(mut self) -> Result<Operation, Failure> {
+        self.send(ImportVmRequest {
+            is_complete: true,
+            ..ImportVmRequest::default()
+        })
+        .await?;
+        self.answer().await
+    }
+}
+
+fn with_advice(status: &Status) -> Failure {
+    let advice = "--network private works on every host, and 'plasmavmc network list' shows the others";
+    match Failure::refused(DOING, status) {
+        failure if status.message().contains("has no network") => failure.reworded(|text| format!("{text}. {advice}")),
+        failure => failure,
+    }
+}
+
+fn silent() -> Failure {
+    Failure::BrokeOff {
+        doing: "the import".to_owned(),
+        why: "the server does not go on".to_owned(),
+    }
+}
