@@ -1,5 +1,7 @@
 //! Snapshots and backups, as tables.
 
+use std::collections::BTreeMap;
+
 use plasmavmc_proto::api::{BackupCoverage, BackupPlan, BackupState, BackupTarget, Snapshot, VmBackup};
 
 use super::age::{age, clock_time};
@@ -51,10 +53,15 @@ fn or_else(table: &Table, colours: bool, empty: &str) -> String {
 
 pub fn backups_table(backups: &[VmBackup], colours: bool, now_ms: u64) -> String {
     let mut table = Table::new(&["ID", "VM", "MADE", "AGE", "FILE SYSTEMS", "PLAN", "DATA", "ADDED"]);
+    let newest: BTreeMap<&String, &String> = backups.iter().map(|it| (&it.vm_name, &it.vm_id)).collect();
     for backup in backups {
+        let vm = match *newest[&backup.vm_name] == backup.vm_id {
+            true => backup.vm_name.clone(),
+            false => format!("{} (another VM, {})", backup.vm_name, short_id(&backup.vm_id)),
+        };
         table.row(vec![
             short_id(&backup.id).to_owned().into(),
-            backup.vm_name.clone().into(),
+            vm.into(),
             clock_time(backup.created_at_ms).into(),
             Cell::number(age(now_ms, backup.created_at_ms)),
             consistency(&backup.consistency),
