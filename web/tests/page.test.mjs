@@ -316,6 +316,10 @@ step('a snapshot is taken, reverted to and deleted, and a backup is made', async
   await page.presses('Back up now');
   await page.row('by hand').getByText('VM was off').waitFor();
   await audit(page);
+  await page.getByRole('button', { name: /^Restore [0-9a-f]{8}$/ }).click();
+  await page.sees('and so are all its snapshots');
+  await page.presses('Restore');
+  await until('the restore', async () => /restore.*files.*done/.test(await cli('op list --all')));
   await page.follows('Overview');
   await page.sees(/Backups: 1 of 3 VMs with disks, at most .* old; none is known to boot/);
   await page.sees('plasmavmc backup target confirm nas');

@@ -62,6 +62,12 @@ fn a_backup_reads_what_has_changed_and_brings_back_everything() {
         mv away nas; plasmavmc backup create web; [[ $(plasmavmc cluster status) != *@(failed|no repository)* ]]
         [[ $(guest web 'micro boot-id') == $boot && $(ls $POOL) != *next* ]]
 
+        mkdir small; mount -t tmpfs -o size=2M small small; plasmavmc backup target add small $LAB/small >/dev/null
+        guest web 'dd if=/dev/urandom of=/dev/vda bs=1M seek=30 count=4 conv=fsync 2>/dev/null'
+        refuses 'No space left' plasmavmc backup create web --target small; [[ -z $(ls small/snapshots) ]]
+        mount -o remount,size=32M small; plasmavmc backup create web --target small
+        plasmavmc backup target check small --read-data; umount small
+
         refuses 'give its key' plasmavmc backup target add again $LAB/nas
         refuses 'does not open' plasmavmc backup target add again $LAB/nas --key-file - <<<wrong
         refuses 'no repository' plasmavmc backup target add again $LAB/typo --key-file key; [[ ! -e typo ]]"#,
@@ -112,8 +118,9 @@ fn backups_go_to_an_append_only_server_and_over_sftp_and_a_target_that_hangs_hol
         kill -STOP $rest; job=$(plasmavmc backup create web --no-wait); soon says 'opens target' plasmavmc op get $job
         put web two; plasmavmc vm snapshot create web meanwhile
         kill -KILL $rest; refuses 'target fails' plasmavmc op wait $job; [[ $(ls nas/snapshots | wc -l) == 1 ]]
-        # Backups that were made by hand stay.
-        says 'deleted: 0' env RESTIC_PASSWORD=$(<key) ${SERVER%/*}/plasmavmc-backup expire $LAB/nas --keep-last 1
+        # Retention has a key of its own. Backups that were made by hand stay.
+        echo second >second; restic --no-cache key add --new-password-file second
+        says 'deleted: 0' env RESTIC_PASSWORD=second ${SERVER%/*}/plasmavmc-backup expire $LAB/nas --keep-last 1
 
         for key in client server other; do ssh-keygen -q -t ed25519 -N '' -f $key; done
         for key in server other; do echo "[127.0.0.1]:2022 $(<$key.pub)" >$key.known; done

@@ -130,6 +130,12 @@ fn the_layers_of_a_disk_stay_right_through_everything_else_that_happens_to_it() 
             "has heir one; has heir last 3; layers data.{id} 0; plasmavmc vm snapshot create heir one; soon layers data 1
              plasmavmc vm delete heir --force; layers data 0"
         );
+        script(cluster, 0, &format!("{PUT}{steps}")).await?;
+
+        let steps = r#"
+            declared() { echo "vms: {db: {vcpus: 1, memory_mb: $1, agent: none, disks: {data: {size_mb: 8}}}}" >db.yaml; }
+            declared 128; plasmavmc apply -f db.yaml --snapshot --yes; says 'no snapshot' plasmavmc vm snapshot list db
+            declared 160; says 'to go back' plasmavmc apply -f db.yaml --snapshot --yes; layers data 1"#;
         script(cluster, 0, &format!("{PUT}{steps}")).await.map(drop)
     });
 }
