@@ -354,16 +354,16 @@ impl HostedCluster {
         found.with_context(|| format!("no host is called {wanted:?}"))
     }
 
-    /// The memory that the server of a host uses.
+    /// The memory that the server of a host uses, without the pages of its program.
     pub fn server_memory_kb(&self, host: usize) -> Result<u64> {
         let is_server = |pid: &u32| {
             std::fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name.starts_with("plasmavmc-serve"))
         };
         let pid = self.lab[host].processes().into_iter().find(is_server);
         let status = std::fs::read_to_string(format!("/proc/{}/status", pid.context("no server")?))?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+        let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
         let kb = line.and_then(|line| line.split_whitespace().next());
-        Ok(kb.context("no VmRSS")?.parse()?)
+        Ok(kb.context("no RssAnon")?.parse()?)
     }
 
     /// The QEMUs of a host, with their process ids on this machine.

@@ -12,8 +12,8 @@ use crate::SOON;
 
 const WITNESS: usize = 2;
 const ELSEWHERE_WITHIN: Duration = Duration::from_secs(20);
-/// The limit in the manual. Programs without optimization take more than those of the package.
-const MOST_MEMORY_KB: u64 = 100 << 10;
+/// Half of the limit in the manual. The other half is for the pages of the program, which a test build has more of.
+const MOST_MEMORY_KB: u64 = 40 << 10;
 
 /// Two hosts and a witness, watched from outside.
 fn on_two_and_a_witness<F: Future<Output = Result<()>>>(test: impl FnOnce(Arc<HostedCluster>) -> F + Send) {
@@ -99,7 +99,7 @@ fn a_witness_votes_and_runs_nothing() {
         let refused = client.drain("h3").await.unwrap_err();
         ensure!(code_and_reason(&refused).1 == "HOST_IS_WITNESS", "{refused:?}");
         let memory_kb = cluster.server_memory_kb(WITNESS)?;
-        println!("the witness takes {} MB", memory_kb / 1024);
+        println!("the witness takes {} MB beside its program", memory_kb / 1024);
         ensure!(memory_kb < MOST_MEMORY_KB, "{memory_kb} kB");
         ensure!(
             cluster.lab()[WITNESS].processes().len() <= 2,
