@@ -20,6 +20,19 @@ const WRITES: &str = r#"writes() {
 }
 "#;
 
+/// Holds a full backup to the directory `$to` and lets it go on, in turn, because the machine's speed drifts. The first sample after each
+/// switch is left out.
+const IN_TURN: &str = r#"
+    plasmavmc backup target add $to $LAB/$to >/dev/null
+    job=$(plasmavmc backup create db --target $to --no-wait); soon says 'sends its disks' plasmavmc op get $job
+    worker=$(pgrep --ns $$ --nslist net -x plasmavmc-backu); n=0
+    three() { writes $((n += 4)) >/dev/null; for more in 1 2 3; do echo $1 $(writes $((n + more))); done; }
+    while with=$(three with) && kill -STOP $worker 2>/dev/null; do
+        echo "$with"; n=$((n + 4)); three without; kill -CONT $worker
+    done
+    plasmavmc op wait $job >/dev/null
+"#;
+
 #[derive(Debug, Clone, clap::Args)]
 pub struct Options {
     /// Size of the disk, which is full of random data
@@ -34,16 +47,26 @@ pub struct Run {
     seconds: f64,
 }
 
+/// The median time of a write of the guest, without a full backup and with it.
+#[derive(Debug, Serialize)]
+pub struct Latency {
+    without_ms: f64,
+    with_ms: f64,
+    ratio: f64,
+}
+
 #[derive(Debug, Serialize)]
 pub struct Report {
+    /// While the guest is idle.
     full: Run,
     /// 1 % of the disk has changed, in pieces of 1 MiB...
     incremental: Run,
     /// ...and of 64 KiB, evenly spread.
     scattered: Run,
-    /// The median time of a write of the guest, in ms: before the first backup, during it, and after it.
-    write_ms: [f64; 3],
-    latency_ratio: f64,
+    /// With a repository in memory, which stands for one on another machine...
+    latency: Latency,
+    /// ...and with one on the disk of the pool.
+    latency_on_one_disk: Latency,
     restore_seconds: f64,
     /// The restored disk and the one that restic unpacks have the hash of the original, the guest boots, and restic finds
     /// no error. Otherwise there is no report.
@@ -66,6 +89,19 @@ fn run_of(printed: &str) -> Result<Run> {
         added_mb: figure(" MiB added").context("what was added")?,
         seconds: (time("updated_at_ms")? - time("created_at_ms")?) / 1000.0,
     })
+}
+
+/// `samples` is what [`IN_TURN`] has printed.
+fn latency_of(samples: &str) -> Latency {
+    let [without_ms, with_ms] = ["without ", "with "].map(|kind| {
+        let times = samples.lines().filter_map(|line| line.strip_prefix(kind)?.parse().ok());
+        median(&times.collect::<Vec<f64>>()).map_or(f64::NAN, |hundredths| hundredths / 20.0)
+    });
+    Latency {
+        without_ms,
+        with_ms,
+        ratio: with_ms / without_ms,
+    }
 }
 
 pub fn run(options: &Options) -> Result<Report> {
@@ -92,21 +128,7 @@ async fn measure(cluster: &HostedCluster, size_mb: u64) -> Result<Report> {
          rm data; plasmavmc vm start db --wait=agent; plasmavmc backup target add nas $LAB/repository >key"
     ))
     .await?;
-    let write_ms = |printed: String| {
-        median(
-            &printed
-                .lines()
-                .filter_map(|line| line.parse().ok())
-                .collect::<Vec<f64>>(),
-        )
-        .map(|it| it / 20.0)
-    };
-    let before = write_ms(type_in("for i in $(seq 15); do writes $i; done").await?);
-    let during = "plasmavmc backup create db -o json >full.json & i=20; while kill -0 $! 2>/dev/null; do writes $((i += 1)); done; wait $!";
-    let during = write_ms(type_in(during).await?);
-    let full = run_of(&type_in("cat full.json").await?)?;
-    let after = write_ms(type_in("for i in $(seq 185 199); do writes $i; done").await?);
-    let write_ms = [before, during, after].map(|ms| ms.unwrap_or(f64::NAN));
+    let full = run_of(&type_in("plasmavmc backup create db -o json").await?)?;
     let change = async |piece_kb: u64| {
         let (count, block) = (
             size_mb * 1024 / 100 / piece_kb,
@@ -133,12 +155,18 @@ async fn measure(cluster: &HostedCluster, size_mb: u64) -> Result<Report> {
          [[ $(hash $(ls $POOL/data.* | grep -v {id})) == $original ]]; plasmavmc vm start copy --wait=agent"
     ))
     .await?;
+    let elsewhere = format!(
+        "plasmavmc vm delete copy --force; rm -r repository; mkdir far; mount -t tmpfs -o size={}M far far",
+        2 * size_mb
+    );
+    let latency = latency_of(&type_in(&format!("{elsewhere}; to=far; {IN_TURN} umount far")).await?);
+    let latency_on_one_disk = latency_of(&type_in(&format!("to=near; {IN_TURN}")).await?);
     Ok(Report {
         full,
         incremental,
         scattered,
-        write_ms,
-        latency_ratio: write_ms[1] / write_ms[0].min(write_ms[2]),
+        latency,
+        latency_on_one_disk,
         restore_seconds,
         verified: true,
     })
