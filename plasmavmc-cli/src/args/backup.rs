@@ -344,7 +344,7 @@ pub enum ImportCommand {
     /// Make a VM from files on this machine: an OVA or OVF file, a definition of libvirt's, or disks
     ///
     /// The original has to be off, and is only read. This machine needs qemu-img. A guest from VMware, VirtualBox or
-    /// Hyper-V gets SATA disks and e1000 cards, for which it has drivers.
+    /// Hyper-V gets SATA disks and e1000 cards. A cloud image has no drivers for those, and needs --virtio.
     #[command(
         after_help = "Examples:\n  plasmavmc import file appliance.ova\n  plasmavmc import file web.xml\n  plasmavmc import file system.vmdk data.vmdk --name shop --memory 4G --uefi"
     )]

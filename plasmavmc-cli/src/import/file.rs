@@ -56,6 +56,10 @@ pub async fn run(context: &Context, args: FileArgs) -> Result<(), Failure> {
         .await?
         .complete()
         .await?;
+    if vm.disks.iter().any(|disk| disk.bus() == DiskBus::Sata) {
+        let hint = "if the guest does not find its disk, as cloud images do not on SATA, import it with --virtio";
+        context.screen.note(hint);
+    }
     context.screen.one(&ended, || {
         format!("{}; its screen: plasmavmc vm screen {}", arrived(vm), vm.name)
     })
@@ -123,7 +127,8 @@ fn archive(path: &Path) -> io::Result<(String, Members)> {
     let (mut text, mut members) = (String::new(), Members::new());
     for entry in archive.entries_with_seek()? {
         // The error would quote binary data.
-        let entry = entry.map_err(|_| io::Error::other("it is damaged, or no tar archive as OVA files are"))?;
+        let entry =
+            entry.map_err(|_| io::Error::other("it is damaged, or no tar archive. If it is compressed, unpack it"))?;
         let (name, offset) = (
             PathBuf::from(entry.path()?.file_name().unwrap_or_default()),
             entry.raw_file_position(),

@@ -15,6 +15,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::failure::Failure;
+use crate::vm::quoted_if_needed;
 
 /// So much room is needed in the directory for temporary files.
 pub const PART_BYTES: u64 = 256 << 20;
@@ -78,9 +79,26 @@ fn check_header(path: &Path, format: &str) -> Result<(), Failure> {
     Ok(())
 }
 
+fn is_extent_of(file: &Path, descriptor: &Path) -> bool {
+    let directory = |file: &Path| Some(file.canonicalize().ok()?.parent()?.to_owned());
+    let is_vmdk = file.extension().is_some_and(|it| it.eq_ignore_ascii_case("vmdk"));
+    is_vmdk && !file.is_symlink() && directory(file) == directory(descriptor)
+}
+
+/// Whether a flat extent of a VMDK is smaller than its descriptor says.
+fn is_cut_short(extent: &Value) -> bool {
+    let length = extent["filename"]
+        .as_str()
+        .and_then(|file| Some(Path::new(file).metadata().ok()?.len()));
+    (extent["format"] == "FLAT" || extent["format"] == "VMFS") && length < extent["virtual-size"].as_u64()
+}
+
 fn file_node(path: &Path) -> Result<Value, Failure> {
     let whole = path.canonicalize().and_then(|whole| Ok((whole.metadata()?, whole)));
     let (metadata, whole) = whole.map_err(|error| failed(path, error))?;
+    if !metadata.is_file() && !metadata.file_type().is_block_device() {
+        return Err(failed(path, "it is neither a file nor a disk"));
+    }
     let driver = if metadata.file_type().is_block_device() {
         "host_device"
     } else {
@@ -114,8 +132,15 @@ async fn qemu_img(path: &Path, command: &mut Command) -> Result<Vec<u8>, Failure
 impl Image {
     /// `trusted` is the format that its owner's hypervisor has for it.
     pub async fn open(path: &Path, trusted: Option<&str>) -> Result<Self, Failure> {
+        let file = file_node(path)?;
         let ending = path.extension().map(|ending| ending.to_string_lossy().to_lowercase());
         let format = match (trusted, ending.as_deref()) {
+            (None, _) if path.to_string_lossy().ends_with("-flat.vmdk") => {
+                return Err(failed(
+                    path,
+                    "it has only the data. Name the small .vmdk file beside it",
+                ));
+            }
             (Some(format), _) | (_, Some(format @ ("raw" | "qcow2" | "vmdk" | "vdi" | "vhdx"))) => format,
             (_, Some("vhd")) => "vpc",
             (_, Some("img") | None) if head(path, 0)?.starts_with(b"QFI\xfb") => "qcow2",
@@ -123,12 +148,12 @@ impl Image {
             _ => {
                 return Err(Failure::Usage(format!(
                     "{} is neither a VM (.ova, .ovf, .xml) nor a disk (.vmdk, .vdi, .vhd, .vhdx, .qcow2, .raw, .img). \
-                     If it is compressed, unpack it first",
+                     Unpack it if it is compressed. For a .vmx or .vbox file, export an OVA, or name the disks",
                     path.display()
                 )));
             }
         };
-        let mut node = json!({ "driver": format, "file": file_node(path)? });
+        let mut node = json!({ "driver": format, "file": file });
         if format == "vpc" {
             // Otherwise QEMU goes by the geometry for most programs' files, and leaves out the end.
             node["force_size_calc"] = "current_size".into();
@@ -160,27 +185,27 @@ impl Image {
         let info: Value =
             serde_json::from_slice(&qemu_img(path, &mut command).await?).map_err(|error| failed(path, error))?;
         let details = &info["format-specific"]["data"];
-        let directory = |file: &Path| Some(file.canonicalize().ok()?.parent()?.to_owned());
         let is_member = node["file"]["driver"] == "raw";
-        let mut extents = details["extents"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter(|_| !is_member);
-        let is_own = |file: &Path| {
-            file.extension().is_some_and(|it| it.eq_ignore_ascii_case("vmdk"))
-                && !file.is_symlink()
-                && directory(file) == directory(path)
-        };
-        let outside = extents.find_map(|it| it["filename"].as_str().filter(|file| !is_own(file.as_ref())));
-        let other = outside
+        let extents = details["extents"].as_array().filter(|_| !is_member);
+        let extents = extents.map_or(&[][..], Vec::as_slice);
+        let mut files = extents.iter().filter_map(|extent| extent["filename"].as_str());
+        let other = files.find(|file| !is_extent_of(file.as_ref(), path));
+        let other = other
             .or(info["backing-filename"].as_str())
             .or(details["data-file"].as_str());
         if let Some(other) = other.filter(|_| !is_trusted) {
             let why = format!(
-                "it rests on the file {other}. If that is as it should be, make them one with 'qemu-img convert'"
+                "it rests on the file {other:?}, as a snapshot does. If you trust it, import what this makes: \
+                 qemu-img convert -O qcow2 {} whole.qcow2",
+                quoted_if_needed(&path.to_string_lossy())
             );
             return Err(failed(path, why));
+        }
+        if extents.iter().any(is_cut_short) {
+            return Err(failed(
+                path,
+                "its end is missing, in the file beside it that has its data",
+            ));
         }
         let mut command = Command::new("qemu-img");
         command.args(["check", "-q"]).arg(format!("json:{node}"));

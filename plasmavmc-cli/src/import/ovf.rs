@@ -62,6 +62,9 @@ pub fn read<'a>(envelope: Node<'a, 'a>) -> Result<Described, String> {
     if of_vmware || all(system, "Firmware").any(|it| attribute(it, "type").starts_with("EFI")) {
         found.vm.set_firmware(Firmware::Uefi);
     }
+    if all(system, "TrustedPlatformModule").any(|it| !matches!(attribute(it, "type"), "" | "None")) {
+        found.devices.push("a TPM".to_owned());
+    }
     if all(system, "Property").next().is_some() {
         let note = "the guest does not get the properties of the appliance, such as a password or an address";
         found.notes.push(note.to_owned());
@@ -81,7 +84,7 @@ fn disk<'a>(found: &mut Described, envelope: Node<'a, 'a>, resource: &str) -> Re
     let id = resource.rsplit('/').next().unwrap_or_default();
     let disk = all(envelope, "Disk").find(|disk| attribute(*disk, "diskId") == id);
     let disk = disk.ok_or_else(|| format!("it does not describe its disk {resource:?}"))?;
-    // Every guest has a driver for this bus.
+    // A guest from there may have no driver for virtio.
     let (bus, reference) = (DiskBus::Sata, attribute(disk, "fileRef"));
     let size_mb = size_mb(attribute(disk, "capacity"), attribute(disk, "capacityAllocationUnits"));
     if reference.is_empty() {
@@ -90,7 +93,7 @@ fn disk<'a>(found: &mut Described, envelope: Node<'a, 'a>, resource: &str) -> Re
     }
     let file = all(envelope, "File").find(|file| attribute(*file, "id") == reference);
     let name = attribute(file, "href");
-    if name.is_empty() || name.contains('/') {
+    if name.is_empty() || name.contains('/') || name.contains(char::is_control) {
         return Err(format!("its disk {name:?} is not a file beside it"));
     }
     if !matches!(attribute(file, "compression"), "" | "identity") || !attribute(file, "chunkSize").is_empty() {

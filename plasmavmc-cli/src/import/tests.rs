@@ -22,7 +22,8 @@ fn an_appliance_gets_its_default_size_and_devices_that_any_guest_knows() {
         (DiskBus::Sata, 1024, &None)
     );
     assert!(found.devices.is_empty() && vm.firmware() == Firmware::Bios);
-    let adapter = "<Adapter enabled='true' MACAddress='080027A1B2C3'/></VirtualSystem>";
+    let adapter =
+        "<Adapter enabled='true' MACAddress='080027A1B2C3'/><TrustedPlatformModule type='v2_0'/></VirtualSystem>";
     let of_virtualbox = OVF
         .replace("00:50:56:A1:B2:C3", "")
         .replace("</VirtualSystem>", adapter);
@@ -30,6 +31,7 @@ fn an_appliance_gets_its_default_size_and_devices_that_any_guest_knows() {
         describe(&of_virtualbox, false).unwrap().vm.nics[0].mac,
         "08:00:27:a1:b2:c3"
     );
+    assert_eq!(describe(&of_virtualbox, false).unwrap().devices, ["a TPM"]);
     let uefi = describe(&OVF.replace("\"bios\"", "\"efi\""), false).unwrap();
     assert_eq!(uefi.vm.firmware(), Firmware::Uefi);
 }

@@ -123,6 +123,7 @@ refuses 'network private works' plasmavmc import file shop.ova --network lan
 comes web-shop shop.ova; plasmavmc vm start web-shop; plasmavmc vm delete web-shop --force
 comes unpacked shop.ovf --name unpacked
 qemu-img convert -O vmdk -o subformat=twoGbMaxExtentFlat disk.raw flat.vmdk; comes flat flat.vmdk --memory 128M
+truncate -s 1M flat-f001.vmdk; refuses 'end is missing' plasmavmc import file flat.vmdk --name short
 qemu-img convert -O vpc -o force_size=on disk.raw hyper.vhd; comes hyper hyper.vhd --memory 128M
 printf '\4' | dd of=hyper.vhd bs=1 seek=63 conv=notrunc status=none; refuses 'its parent' plasmavmc import file hyper.vhd
 
