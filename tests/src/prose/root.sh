@@ -23,5 +23,7 @@ rm -f /usr/bin/systemctl
 install -m 755 "$LAB/systemctl" /usr/bin/systemctl
 [[ -e /usr/bin/sudo ]] || printf '#!/bin/sh\nexec "$@"\n' >/usr/local/bin/sudo
 chmod 755 /usr/local/bin/*
-# A host that was off and has its unit enabled starts it.
-if [[ -e /var/lib/plasmavmc-enabled ]]; then systemctl start plasmavmc-server; fi
+# A host that was off and has its unit installed and enabled starts it.
+if [[ -e /lib/systemd/system/plasmavmc-server.service && -e /var/lib/plasmavmc-enabled ]]; then
+    systemctl start plasmavmc-server
+fi
