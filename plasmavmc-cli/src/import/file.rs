@@ -84,7 +84,9 @@ async fn open(files: &[PathBuf]) -> Result<(Described, Images), Failure> {
         disks => return of_disks(disks).await,
     };
     let wrong = |problem: String| Failure::Usage(format!("{}: {problem}", path.display()));
-    let (found, mut images) = (describe(&text, members.is_none()).map_err(wrong)?, Images::new());
+    // A definition of libvirt's may name any file, so an appliance must not pass for one.
+    let found = describe(&text, has_ending(path, &["xml"])).map_err(wrong)?;
+    let mut images = Images::new();
     for file in &found.files {
         images.push(match (file, &members) {
             (None, _) => None,
@@ -112,7 +114,7 @@ pub(super) fn describe(text: &str, may_be_libvirt: bool) -> Result<Described, St
     let found = match root.tag_name().name() {
         "Envelope" => ovf::read(root)?,
         "domain" if may_be_libvirt => libvirt::read(root)?,
-        _ => return Err("it is neither OVF nor what 'virsh dumpxml' prints".to_owned()),
+        _ => return Err("it is neither OVF nor a .xml file from 'virsh dumpxml'".to_owned()),
     };
     match found.files.is_empty() {
         true => Err("the VM has no disk".to_owned()),

@@ -131,6 +131,7 @@ printf '\4' | dd of=hyper.vhd bs=1 seek=63 conv=notrunc status=none; refuses 'it
 id=$(plasmavmc vm get flat | grep '^id'); plasmavmc vm delete flat --force; mv flat out
 qemu-img create -q -f qcow2 -b disk0.raw -F raw out/top
 sed -i "s|flat/disk0.raw|out/top|; s/type='raw'/type='qcow2'/" out/libvirt.xml
+cp out/libvirt.xml thief.ovf; refuses 'neither OVF' plasmavmc import file thief.ovf
 comes flat out/libvirt.xml; [[ $(plasmavmc vm get flat | grep '^id') == "$id" ]]
 "#;
 
