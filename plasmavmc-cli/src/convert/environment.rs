@@ -7,9 +7,9 @@ use crate::fields::{Mapping, Node};
 
 /// The bridge that Proxmox makes for the network of its hosts. Every cluster has this network as `lan`.
 const MAIN_BRIDGE: &str = "vmbr0";
-const LAN: &str = "lan";
+pub const LAN: &str = "lan";
 /// The other network that every cluster has.
-const PRIVATE: &str = "private";
+pub const PRIVATE: &str = "private";
 /// VMs with an order start before those without one, which have the priority 100.
 const FIRST_PRIORITY: u64 = 200;
 const LAST_ORDER: u64 = 99;

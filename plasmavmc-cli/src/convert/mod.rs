@@ -16,6 +16,7 @@ use crate::show::{self, Screen};
 use crate::vm::read_text;
 use environment::Environment;
 
+pub use environment::{LAN, PRIVATE};
 pub use names::allowed as allowed_name;
 
 /// What is wrong with a file, and in which line.

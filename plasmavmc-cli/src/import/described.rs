@@ -7,9 +7,6 @@ use roxmltree::Node;
 
 use crate::convert::allowed_name;
 
-/// The network that works on every host, and reaches the outside through it.
-pub const PRIVATE: &str = "private";
-
 #[derive(Debug, Default)]
 pub struct Described {
     /// The size of a disk is 0 if only its file has it.

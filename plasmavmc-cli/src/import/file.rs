@@ -7,12 +7,13 @@ use std::path::{Path, PathBuf};
 
 use plasmavmc_proto::api::{CreateVmRequest, DiskBus, Firmware, NicModel, Progress, nic::Network};
 
-use super::described::{Described, DiskFile, PRIVATE};
+use super::described::{Described, DiskFile};
 use super::image::{Image, PART_BYTES};
 use super::upload::Upload;
 use super::{UEFI_VARS_BYTES, adapt, arrived, libvirt, ovf};
 use crate::args::FileArgs;
 use crate::context::Context;
+use crate::convert::PRIVATE;
 use crate::failure::Failure;
 use crate::parse::show_size_mb;
 use crate::progress::{StepLine, interruptible};

@@ -3,10 +3,8 @@
 use plasmavmc_proto::api::{DiskBus, Firmware};
 use roxmltree::Node;
 
-use super::described::{Described, DiskFile, PRIVATE, all, attribute, child, size_mb, text};
-
-/// The network of the hosts.
-const LAN: &str = "lan";
+use super::described::{Described, DiskFile, all, attribute, child, size_mb, text};
+use crate::convert::{LAN, PRIVATE};
 
 pub fn read(domain: Node<'_, '_>) -> Result<Described, String> {
     let mut found = Described::named(text(domain, "name"));

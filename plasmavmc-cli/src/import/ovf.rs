@@ -6,7 +6,8 @@ use plasmavmc_proto::api::{DiskBus, Firmware};
 use plasmavmc_types::MacAddress;
 use roxmltree::Node;
 
-use super::described::{Described, DiskFile, PRIVATE, all, attribute, child, size_mb, text};
+use super::described::{Described, DiskFile, all, attribute, child, size_mb, text};
+use crate::convert::PRIVATE;
 
 // The values of ResourceType.
 const PROCESSOR: &str = "3";
