@@ -1,0 +1,4 @@
+//! Images and layers, with the real qemu-img.
+
+mod import;
+mod layers;

@@ -1,0 +1,134 @@
+//! Backups of real guests, read by Debian's restic as well.
+
+use plasmavmc_proto::api::DiskDiscard;
+use plasmavmc_tests::cluster::HostedCluster;
+use plasmavmc_tests::cluster::ha::layers::{UNPACK, script};
+
+use super::snapshots::{PUT, with, with_disk};
+
+/// Runs steps on one host, whose VM `web` has a disk.
+fn typed(has_tpm: bool, steps: &'static str) {
+    with(HostedCluster::build(1), async |cluster| {
+        let mut request = with_disk("web", "default")?;
+        request.tpm = has_tpm;
+        request.disks[0].set_discard(DiskDiscard::Unmap);
+        cluster.client(0)?.running(request).await?;
+        let restic = "export RESTIC_REPOSITORY=$LAB/nas RESTIC_PASSWORD_FILE=$LAB/key; trap 'kill $(jobs -p) 2>/dev/null || true' EXIT";
+        script(cluster, 0, &format!("{PUT}{UNPACK}{restic}\n{steps}"))
+            .await
+            .map(drop)
+    });
+}
+
+#[test]
+fn a_backup_reads_what_has_changed_and_brings_back_everything() {
+    typed(
+        false,
+        r#"
+        refuses 'no backup target yet' plasmavmc backup create web
+        plasmavmc backup target add nas $LAB/nas >key
+        says 'target confirm nas' plasmavmc cluster status
+        refuses 'does not open' plasmavmc backup target confirm nas <<<wrong
+        plasmavmc backup target confirm nas <key; [[ $(plasmavmc cluster status) != *confirm* ]]
+
+        put web one; put web stays 20; put web goes 40
+        says '12.0 MiB read' plasmavmc backup create web
+        first=$(ls nas/snapshots)
+        # What has changed is known after a crash of QEMU, too. A block may become empty.
+        guest web 'blkdiscard -o 41943040 -l 4194304 /dev/vda'; put web two
+        plasmavmc vm stop web --force; plasmavmc vm start web --wait=agent
+        says ' 8.0 MiB read' plasmavmc backup create web
+        says ' 0.0 MiB read' plasmavmc backup create web
+        soon layers data 1
+        restic --no-cache check --read-data
+        unpack latest data data.raw; [[ $(sha256sum <data.raw) == $(guest web 'sha256sum </dev/vda') ]]
+
+        plasmavmc backup restore web --backup ${first:0:8} --as old --start
+        has old one; has old stays 20; has old goes 40; plasmavmc vm delete old --force
+        opened=$(plasmavmc backup open web --backup ${first:0:8}); has $opened one; plasmavmc vm stop $opened --force
+        [[ $(plasmavmc backup open web --backup ${first:0:8}) == $opened && $(plasmavmc backup status) != *$opened* ]]
+        plasmavmc vm delete $opened --force
+        put web three 50; plasmavmc vm snapshot create web lost; plasmavmc backup restore web
+        has web '' 50; has web '' 40; has web two; has web stays 20; says 'no snapshot' plasmavmc vm snapshot list web
+        id=$(plasmavmc vm get web | grep '^id'); plasmavmc vm delete web --force
+        plasmavmc backup restore web --start; has web two; [[ $(plasmavmc vm get web | grep '^id') == "$id" ]]
+
+        # A damaged repository stops nothing, and leaves nothing.
+        boot=$(guest web 'micro boot-id'); mv nas/data nas/gone; mkdir nas/data
+        refuses 'target fails|damaged' plasmavmc backup restore web
+        refuses 'damaged|target fails' plasmavmc backup target check nas; says 'check has failed' plasmavmc cluster status
+        rmdir nas/data; mv nas/gone nas/data; plasmavmc backup target check nas --read-data
+        mv nas away; refuses 'no repository' plasmavmc backup create web; says 'no repository' plasmavmc backup status
+        mv away nas; plasmavmc backup create web; [[ $(plasmavmc cluster status) != *@(failed|no repository)* ]]
+        [[ $(guest web 'micro boot-id') == $boot && $(ls $POOL) != *next* ]]
+
+        mkdir small; mount -t tmpfs -o size=2M small small; plasmavmc backup target add small $LAB/small >/dev/null
+        guest web 'dd if=/dev/urandom of=/dev/vda bs=1M seek=30 count=4 conv=fsync 2>/dev/null'
+        refuses 'No space left' plasmavmc backup create web --target small; [[ -z $(ls small/snapshots) ]]
+        mount -o remount,size=32M small; plasmavmc backup create web --target small
+        plasmavmc backup target check small --read-data; umount small
+
+        refuses 'give its key' plasmavmc backup target add again $LAB/nas
+        refuses 'does not open' plasmavmc backup target add again $LAB/nas --key-file - <<<wrong
+        refuses 'no repository' plasmavmc backup target add again $LAB/typo --key-file key; [[ ! -e typo ]]"#,
+    );
+}
+
+#[test]
+fn a_plan_makes_a_backup_and_boots_it_and_tpm_and_uefi_variables_come_back() {
+    typed(
+        true,
+        r#"
+        plasmavmc backup target add nas $LAB/nas >key; plasmavmc vm start web --wait=agent
+        refuses 'no VM of this name' plasmavmc backup plan set nightly --vm none
+        plasmavmc backup plan set nightly --keep-last 1 --keep-daily 0 --keep-weekly 0 --keep-monthly 0
+        soon says '1 known to boot' plasmavmc cluster status
+        soon bash -c '[[ $(plasmavmc vm list; ls '$POOL') != *backup-test* && $(ls '$POOL' | wc -l) == 3 ]]'
+        says 'tpm-tpm2' restic --no-cache ls latest
+        refuses 'plan nightly writes' plasmavmc backup target remove nas
+
+        # The plan makes up for the last backup, and keeps only that one of its own.
+        planned=$(ls nas/snapshots); plasmavmc backup create web; plasmavmc backup create web
+        plasmavmc backup delete $(ls -t nas/snapshots | head -1)
+        soon test ! -e nas/snapshots/$planned; [[ $(ls nas/snapshots | wc -l) == 2 ]]
+
+        plasmavmc backup plan delete nightly; plasmavmc vm stop web --force; rm $POOL/tpm.*/tpm*
+        plasmavmc backup restore web; ls $POOL/tpm.*/tpm2*
+
+        plasmavmc vm create modern --vcpus 1 --memory 128M --uefi --disk pool=default,size=8M; plasmavmc vm stop modern --force
+        cp $POOL/uefi-vars.* vars; plasmavmc backup create modern; truncate -s 0 $POOL/uefi-vars.*
+        plasmavmc backup restore modern; cmp vars $POOL/uefi-vars.*"#,
+    );
+}
+
+#[test]
+fn backups_go_to_an_append_only_server_and_over_sftp_and_a_target_that_hangs_holds_up_no_guest() {
+    typed(
+        false,
+        r#"
+        export HOME=$LAB; mkdir nas far; put web one
+        rclone serve restic --append-only --addr 127.0.0.1:8000 --user vms --pass secret nas & rest=$!
+        soon bash -c '</dev/tcp/127.0.0.1/8000'
+        refuses 401 plasmavmc backup target add vault rest:http://vms:wrong@127.0.0.1:8000/
+        plasmavmc backup target add vault rest:http://vms:secret@127.0.0.1:8000/ --append-only >key
+        [[ $(plasmavmc backup target list) != *secret* ]]
+        plasmavmc backup create web; restic --no-cache check --read-data
+        refuses append-only plasmavmc backup delete $(ls nas/snapshots)
+
+        kill -STOP $rest; job=$(plasmavmc backup create web --no-wait); soon says 'opens target' plasmavmc op get $job
+        put web two; plasmavmc vm snapshot create web meanwhile
+        kill -KILL $rest; refuses 'target fails' plasmavmc op wait $job; [[ $(ls nas/snapshots | wc -l) == 1 ]]
+        # Retention has a key of its own. Backups that were made by hand stay.
+        echo second >second; restic --no-cache key add --new-password-file second
+        says 'deleted: 0' env RESTIC_PASSWORD=second ${SERVER%/*}/plasmavmc-backup expire $LAB/nas --keep-last 1
+
+        for key in client server other; do ssh-keygen -q -t ed25519 -N '' -f $key; done
+        for key in server other; do echo "[127.0.0.1]:2022 $(<$key.pub)" >$key.known; done
+        rclone serve sftp --addr 127.0.0.1:2022 --key server --authorized-keys client.pub far &
+        soon bash -c '</dev/tcp/127.0.0.1/2022'
+        far="plasmavmc backup target add far sftp://me@127.0.0.1:2022/vms --ssh-key client --known-hosts"
+        refuses mismatch $far other.known; $far server.known
+        refuses 'several backup targets' plasmavmc backup create web
+        plasmavmc backup create web --target far; plasmavmc backup restore web --target far --as copy --start; has copy two"#,
+    );
+}

@@ -1,0 +1,159 @@
+//! Images, from their publisher to the disks that are clones of them.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use plasmavmc_proto::api::{
+    Affinity, CancelOperationRequest, CreateVmRequest, DeleteImageRequest, Disk, Operation, PullImageRequest, operation,
+};
+use plasmavmc_tests::cluster::ha::watched;
+use plasmavmc_tests::cluster::{
+    Client, HostedCluster, PUBLISHER, Publisher, bare, offer, pool_disk, small_images, until,
+};
+
+use super::{SOON, done};
+
+/// Hosts remove an image seconds after its last user has gone. If one cannot do it then, it tries again every 30 s.
+const CLEANED_WITHIN: Duration = Duration::from_secs(60);
+
+#[test]
+fn a_pull_goes_on_where_the_last_one_ended_and_a_forged_image_leaves_nothing() {
+    let names = ["slow-and-cancelled", "slow-and-killed", "forged"];
+    let cluster = HostedCluster::build_with_images(1, &offers(&names));
+    watched(cluster, &[], |cluster, _| async move {
+        let files = small_images(cluster.lab().directory(), &names)?;
+        let _publisher = Publisher::start(&files, PUBLISHER).await?;
+        let client = cluster.client(0)?;
+
+        let begun = pulled_in_part(&client, "slow-and-cancelled").await?;
+        let request = CancelOperationRequest { id: begun.id.clone() };
+        client.operations().cancel_operation(request).await?;
+        let ended = client.until_ended(&begun.id, SOON).await?;
+        ensure!(ended.state() == operation::State::Cancelled, "{ended:?}");
+        // From its beginning, it would be slow again.
+        done(&pulled(&client, "slow-and-cancelled").await?)?;
+
+        let begun = pulled_in_part(&client, "slow-and-killed").await?;
+        cluster.server(0).context("a server")?.kill();
+        cluster.serve(0, &[])?;
+        cluster.until_whole(0, 1).await?;
+        let ended = client.until_ended(&begun.id, SOON).await?;
+        let error = ended.error.clone().unwrap_or_default();
+        ensure!(error.reason == "HOST_LOST", "{ended:?}");
+        done(&pulled(&client, "slow-and-killed").await?)?;
+
+        let good = pool_of(&cluster, 0);
+        ensure!(good.len() == 2, "{good:?}");
+        std::fs::write(files.join("forged.qcow2"), "a trojan")?;
+        let ended = pulled(&client, "forged").await?;
+        let error = ended.error.clone().unwrap_or_default();
+        let is_named = error.reason == "WRONG_CHECKSUM" && error.message.contains("forged.qcow2");
+        ensure!(is_named, "{ended:?}");
+        let left = pool_of(&cluster, 0);
+        ensure!(left == good, "{left:?} and not {good:?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn an_image_is_copied_to_the_host_of_a_vm_and_stays_there_as_long_as_the_vm() {
+    let names = ["used", "unused"];
+    let cluster = HostedCluster::build_with_images(2, &offers(&names));
+    watched(cluster, &[], |cluster, _| async move {
+        let files = small_images(cluster.lab().directory(), &names)?;
+        let _publisher = Publisher::start(&files, PUBLISHER).await?;
+        let client = cluster.client(0)?;
+        done(&pulled(&client, "used").await?)?;
+        done(&pulled(&cluster.client(1)?, "unused").await?)?;
+        let (used, unused) = (pool_of(&cluster, 0), pool_of(&cluster, 1));
+        ensure!(used.len() == 1 && unused.len() == 1, "{used:?} {unused:?}");
+
+        let vm = client.running(made_from("used", cluster.name(1))).await?;
+        let needed = &pool_of(&cluster, 1) - &unused;
+        ensure!(needed.len() == 2 && needed.is_superset(&used), "{needed:?}");
+        for name in names {
+            let request = DeleteImageRequest { name: name.to_owned() };
+            client.images().delete_image(request).await?;
+        }
+        // Once the unused image is gone, the host has also looked at the other one.
+        until_left(&cluster, 1, &needed).await?;
+        done(&client.delete(&vm.id, true).await?)?;
+        for host in 0..2 {
+            until_left(&cluster, host, &BTreeSet::new()).await?;
+        }
+        Ok(())
+    });
+}
+
+/// A VM on this host, with a disk that is made from an image.
+fn made_from(image: &str, host: String) -> CreateVmRequest {
+    let mut request = bare("clone");
+    request.disks = vec![Disk {
+        image: image.to_owned(),
+        ..pool_disk("default", "clone")
+    }];
+    request.affinity = Some(Affinity {
+        hosts: vec![host],
+        ..Affinity::default()
+    });
+    request
+}
+
+/// Begins to pull an image that the hosts offer.
+async fn pull(client: &Client, name: &str) -> Result<Operation> {
+    let request = PullImageRequest {
+        name: name.to_owned(),
+        ..PullImageRequest::default()
+    };
+    // A server that was just restarted has no session yet.
+    let begun = until("a pull", SOON, async || {
+        client.images().pull_image(request.clone()).await
+    })
+    .await?;
+    Ok(begun.into_inner())
+}
+
+/// Pulls an image, and returns the operation after its end.
+async fn pulled(client: &Client, name: &str) -> Result<Operation> {
+    let begun = pull(client, name).await?;
+    client.until_ended(&begun.id, SOON).await
+}
+
+/// Begins to pull a slow image, and waits until a part of it is there.
+async fn pulled_in_part(client: &Client, name: &str) -> Result<Operation> {
+    let begun = pull(client, name).await?;
+    until("a part of the image", SOON, async || {
+        let seen = client.operation(&begun.id).await.map_err(|status| status.to_string())?;
+        match seen.progress {
+            Some(progress) if progress.done_bytes > 0 => Ok(seen),
+            _ => Err(format!("{seen:?}")),
+        }
+    })
+    .await
+}
+
+/// The files in the pool of a host, without the marker that every pool has.
+fn pool_of(cluster: &HostedCluster, host: usize) -> BTreeSet<String> {
+    let entries = std::fs::read_dir(cluster.dir(host).join("pools/default"));
+    let entries = entries.into_iter().flatten().flatten();
+    let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
+    names.filter(|name| name != ".plasmavmc").collect()
+}
+
+/// Waits until only these files are left in the pool of a host.
+async fn until_left(cluster: &HostedCluster, host: usize, files: &BTreeSet<String>) -> Result<()> {
+    until("the rest to be removed", CLEANED_WITHIN, async || {
+        let found = pool_of(cluster, host);
+        if found == *files {
+            Ok(())
+        } else {
+            Err(format!("{found:?}"))
+        }
+    })
+    .await
+}
+
+fn offers(names: &[&str]) -> String {
+    names.iter().map(|name| offer(name, &format!("{name}.qcow2"))).collect()
+}

@@ -1,0 +1,145 @@
+//! VMs come from other systems, and go back. A test plays the Proxmox host: its files, `qm` and `pvesm`.
+
+use plasmavmc_tests::cluster::HostedCluster;
+use plasmavmc_tests::cluster::ha::layers::script;
+
+use super::snapshots::with;
+
+/// The VM's disks are open in programs that hold their locks, as its QEMU would. It writes when it is shut down.
+const PROXMOX: &str = r#"
+mkdir -p pve/bin pve/qemu-server; PATH=$LAB/pve/bin:$PATH; export PVE=$LAB/pve
+cat >pve/bin/ssh <<'END'
+#!/bin/bash
+[[ ${*: -2:1} == root@pve ]] || { echo "ssh: Could not resolve hostname" >&2; exit 255; }
+command=${*: -1}; exec sh -c "${command//\/etc\/pve/$PVE}"
+END
+cat >pve/bin/pvesm <<'END'
+#!/bin/sh
+echo "$PVE/${2##*[:/]}"
+END
+cat >pve/bin/qm <<'END'
+#!/bin/bash
+cd $PVE; echo "$*" >>calls
+case $1 in
+status) [[ -e pids ]] && echo 'status: running' || echo 'status: stopped' ;;
+start) for image in '-f raw disk-0' '-f qcow2 disk-1.qcow2'; do
+    at=$PVE/${image: -1}
+    qemu-nbd --fork --persistent --pid-file $at.pid --socket $at.sock $image >/dev/null 2>&1 && cat $at.pid >>pids || true
+    done ;;
+shutdown) qemu-io -f raw "nbd+unix://?socket=$PVE/0.sock" -c 'write -P 7 5M 4k' -c 'write -z 8M 1M' >/dev/null
+    qemu-io -f raw "nbd+unix://?socket=$PVE/2.sock" -c 'write -P 8 1M 4k' >/dev/null
+    kill $(<pids); rm pids
+    until qemu-img check -q disk-1.qcow2 2>/dev/null && [[ ! -e 0.sock ]]; do sleep 0.1; done
+    [[ ! -e moves ]] || sed -i s/:disk-0/:disk-9/ qemu-server/100.conf
+    [[ ! -e breaks ]] || mv disk-1.qcow2 away.qcow2 ;;
+esac
+END
+chmod +x pve/bin/*; trap 'kill $(cat pve/pids) 2>/dev/null || true' EXIT
+head -c 10M /dev/urandom >pve/disk-0; truncate -s 64M pve/disk-0
+qemu-img create -q -f qcow2 pve/disk-1.qcow2 32M; qemu-io pve/disk-1.qcow2 -c 'write -P 1 20M 1M'
+cp /usr/share/OVMF/OVMF_VARS_4M.ms.fd vars; cp vars pve/disk-2; truncate -s 4M pve/disk-2
+cat >pve/qemu-server/100.conf <<END
+name: shop
+bios: ovmf
+machine: q35
+cores: 1
+memory: 128
+onboot: 1
+boot: order=scsi0
+scsihw: virtio-scsi-single
+scsi0: local-lvm:disk-0,size=64M
+virtio1: nas:100/disk-1.qcow2,size=32M
+efidisk0: local-lvm:disk-2,efitype=4m,size=4M
+net0: virtio=BC:24:11:A1:B2:C3
+smbios1: uuid=6f1c2d3e-0000-4000-8000-00000000002a
+END
+variant() { sed "$2" pve/qemu-server/100.conf >pve/qemu-server/$1.conf; }
+qm start 100
+"#;
+
+const STEPS: &str = r#"
+refuses 'Could not resolve' plasmavmc import proxmox root@other 100
+variant 101 '$a hostpci0: 01:00'; refuses hostpci0 plasmavmc import proxmox root@pve 101
+variant 102 's/memory: 128/memory: 9999999/'; refuses memory plasmavmc import proxmox root@pve 102
+variant 103 's/size=64M/size=32M/'; refuses 'larger|beyond' plasmavmc import proxmox root@pve 103
+refuses 'pool' plasmavmc import proxmox root@pve 100 --pool none
+[[ $(<pve/calls) != *shutdown* ]]
+
+touch pve/moves; refuses 'has changed the disks' plasmavmc import proxmox root@pve 100
+rm pve/moves; sed -i s/:disk-9/:disk-0/ pve/qemu-server/100.conf
+
+# If the second pass fails, the original runs again, and nothing remains here.
+touch pve/breaks; refuses 'is started again' plasmavmc import proxmox root@pve 100
+says 'start 100' tail -1 pve/calls; kill $(<pve/pids); rm pve/breaks pve/pids; mv pve/away.qcow2 pve/disk-1.qcow2
+soon test ! -e pve/0.sock; qemu-io pve/disk-1.qcow2 -c 'write -z 1M 4k'
+qemu-io -f raw pve/disk-0 -c 'write -P 3 5M 4k' -c 'write -P 3 8M 1M'; qm start 100
+soon bash -c '[[ -z $(ls '$POOL') ]]'
+
+says 'qm set 100 --onboot 0' plasmavmc import proxmox root@pve 100 --no-start
+says 'bc:24:11:a1:b2:c3' plasmavmc vm get 6f1c2d3e-0000-4000-8000-00000000002a
+
+plasmavmc vm export shop back
+cmp back/scsi0.raw pve/disk-0; qemu-img compare back/virtio1.raw pve/disk-1.qcow2; cmp back/uefi_vars.raw vars
+qemu-io -f raw back/virtio1.raw -c 'read -P 8 1M 4k'
+# The first pass has sent 11 MiB, and the second one only the four blocks that have changed.
+says '13.0 MiB received' plasmavmc op list --all -o json
+sh back/proxmox.sh 200 local-lvm
+for option in 'create 200 --name shop' uuid=6f1c2d3e "--scsi0 local-lvm:0,import-from=$LAB/back/scsi0.raw" \
+    "--efidisk0 local-lvm:0,import-from=$LAB/back/uefi_vars.raw" 'virtio=bc:24:11:a1:b2:c3' 'order=scsi0;virtio0'; do
+    says "$option" tail -1 pve/calls
+done
+refuses exists plasmavmc vm export shop back
+refuses 'VM shop already' plasmavmc import proxmox root@pve 100
+plasmavmc vm start shop; says running plasmavmc vm list
+"#;
+
+#[test]
+fn a_vm_comes_from_proxmox_with_its_last_writes_and_goes_back() {
+    with(HostedCluster::build(1), async |cluster| {
+        script(cluster, 0, &format!("{PROXMOX}{STEPS}")).await.map(drop)
+    });
+}
+
+const FILES: &str = r#"
+# Data at both ends, and across the border between two of the parts in which a disk is read.
+truncate -s 300M disk.raw; qemu-io -f raw disk.raw -c 'write -P 1 0 1M' -c 'write -P 2 255M 2M' -c 'write -P 3 307196k 4k'
+qemu-img convert -O vmdk -o subformat=streamOptimized disk.raw shop-disk1.vmdk; tar cf shop.ova shop.ovf shop-disk1.vmdk
+comes() { plasmavmc import file "${@:2}" --no-start; plasmavmc vm export $1 $1; cmp disk.raw $1/disk0.raw; }
+
+head -c -20000 shop.ova >cut.ova; refuses 'end is missing' plasmavmc import file cut.ova
+for format in qcow2 vmdk vdi; do
+    qemu-img convert -O $format disk.raw cut.$format; truncate -s -2M cut.$format; refuses 'end is missing' plasmavmc import file cut.$format
+done
+mkdir linked; cp shop.ovf linked; ln -s ../shop-disk1.vmdk linked; refuses 'no plain file' plasmavmc import file linked/shop.ovf
+qemu-img create -q -f qcow2 -b $LAB/disk.raw -F raw thief.qcow2; refuses 'rests on' plasmavmc import file thief.qcow2
+mkdir far; printf '# Disk DescriptorFile\nversion=1\nCID=1\nparentCID=ffffffff\ncreateType="vmfs"\nRW 8 VMFS "%s"\n' $LAB/disk.raw >far/shop-disk1.vmdk
+refuses 'rests on' plasmavmc import file far/shop-disk1.vmdk
+tar cf thief.ova shop.ovf -C far shop-disk1.vmdk; refuses 'no VMDK' plasmavmc import file thief.ova
+qemu-nbd --fork --pid-file $LAB/pid --socket $LAB/nbd -f raw disk.raw; trap 'kill $(<pid) 2>/dev/null || true' EXIT
+refuses 'in use' plasmavmc import file disk.raw --memory 128M; kill $(<pid); soon test ! -e nbd
+soon bash -c '[[ -z $(ls '$POOL') ]]'
+
+refuses 'network private works' plasmavmc import file shop.ova --network lan
+comes web-shop shop.ova; plasmavmc vm start web-shop; plasmavmc vm delete web-shop --force
+comes unpacked shop.ovf --name unpacked
+qemu-img convert -O vmdk -o subformat=twoGbMaxExtentFlat disk.raw flat.vmdk; comes flat flat.vmdk --memory 128M
+truncate -s 1M flat-f001.vmdk; refuses 'end is missing' plasmavmc import file flat.vmdk --name short
+qemu-img convert -O vpc -o force_size=on disk.raw hyper.vhd; comes hyper hyper.vhd --memory 128M
+printf '\4' | dd of=hyper.vhd bs=1 seek=63 conv=notrunc status=none; refuses 'its parent' plasmavmc import file hyper.vhd
+
+# What goes out for libvirt comes back as the same VM, also with layers.
+id=$(plasmavmc vm get flat | grep '^id'); plasmavmc vm delete flat --force; mv flat out
+qemu-img create -q -f qcow2 -b disk0.raw -F raw out/top
+sed -i "s|flat/disk0.raw|out/top|; s/type='raw'/type='qcow2'/" out/libvirt.xml
+cp out/libvirt.xml thief.ovf; refuses 'neither OVF' plasmavmc import file thief.ovf
+comes flat out/libvirt.xml; [[ $(plasmavmc vm get flat | grep '^id') == "$id" ]]
+"#;
+
+#[test]
+fn vms_come_from_ova_files_disks_and_libvirt_and_bring_no_other_file_along() {
+    with(HostedCluster::build(1), async |cluster| {
+        let ovf = include_str!("../../../../plasmavmc-cli/src/import/tests/vmware.ovf");
+        std::fs::write(cluster.lab().directory().join("shop.ovf"), ovf)?;
+        script(cluster, 0, FILES).await.map(drop)
+    });
+}
