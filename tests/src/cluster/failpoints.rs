@@ -17,6 +17,7 @@ mod persistent;
 mod together;
 
 use std::collections::BTreeMap;
+use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
@@ -67,13 +68,20 @@ impl Failpoints {
     }
 
     /// The chosen failpoints that need a cluster, or the others.
-    fn names(&self, of_clusters: bool) -> Vec<&'static str> {
-        let all = plasmavmc_server::failpoint::NAMES.iter().copied();
+    fn names(&self, of_clusters: bool) -> Result<Vec<String>> {
+        let listed = Command::new(Programs::mortal()?.server)
+            .arg("--list-failpoints")
+            .output()?;
+        ensure!(
+            listed.status.success(),
+            "the server does not list its failpoints: {listed:?}"
+        );
+        let all = String::from_utf8(listed.stdout)?;
         let is_of_clusters = |name: &str| OF_CLUSTERS.iter().any(|start| name.starts_with(start));
         // `torture migrate` reaches these.
-        let all = all.filter(|name| !name.starts_with("migration-"));
-        all.filter(|name| self.wants(name) && is_of_clusters(name) == of_clusters)
-            .collect()
+        let all = all.lines().filter(|name| !name.starts_with("migration-"));
+        let chosen = all.filter(|name| self.wants(name) && is_of_clusters(name) == of_clusters);
+        Ok(chosen.map(str::to_owned).collect())
     }
 }
 
@@ -111,7 +119,7 @@ pub async fn run(options: &Failpoints) -> Result<Report> {
         std::fs::create_dir_all(node.pool(SPARE_POOL))?;
     }
     cluster.form().await.with_context(|| cluster.last_words())?;
-    for name in options.names(false) {
+    for name in &options.names(false)? {
         let mut reached = false;
         for hit in 1..=options.hits {
             let case = Instant::now();

@@ -27,7 +27,7 @@ impl Programs {
         })
     }
 
-    /// With the server that has failpoints, which is a program of this package.
+    /// With the server that has failpoints.
     pub fn mortal() -> Result<Self> {
         Ok(Self {
             server: find(MORTAL_ENV, "plasmavmc-mortal-server")?,

@@ -1,7 +1,7 @@
 //! Rule: which crate may depend on which.
 //!
 //! types <- core, guard, proto; types, guard <- kvm; chainfire does not depend on VM code; only the server combines
-//! them; only the tests depend on the server. In addition, the pure crates list every external crate that they may use,
+//! them; no crate depends on the server. In addition, the pure crates list every external crate that they may use,
 //! and some crates must never depend on certain others, not even indirectly.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -149,9 +149,9 @@ const LAYERS: &[Layer] = &[
     },
     Layer {
         name: "plasmavmc-tests",
+        // Starts the server and the CLI as programs, so that an edit of theirs does not compile the tests again.
         workspace: &[
             TYPES,
-            "plasmavmc-core",
             "plasmavmc-kvm",
             "plasmavmc-guard",
             "plasmavmc-net",
@@ -160,8 +160,6 @@ const LAYERS: &[Layer] = &[
             "plasmavmc-agent",
             "plasmavmc-proto",
             "chainfire",
-            "plasmavmc-cli",
-            "plasmavmc-server",
         ],
         external: None,
         never: &[],
@@ -342,6 +340,7 @@ mod tests {
             ("plasmavmc-cli", "plasmavmc-server"),
             ("plasmavmc-server", "plasmavmc-cli"),
             ("plasmavmc-server", "plasmavmc-tests"),
+            ("plasmavmc-tests", "plasmavmc-server"),
             ("plasmavmc-tests", "xtask"),
             ("xtask", "chainfire"),
         ];
@@ -370,7 +369,6 @@ mod tests {
             ("plasmavmc-kvm", "plasmavmc-agent", normal),
             ("plasmavmc-cli", "plasmavmc-proto", normal),
             ("plasmavmc-server", "chainfire", normal),
-            ("plasmavmc-tests", "plasmavmc-server", normal),
             ("chainfire", "openraft", normal),
             ("plasmavmc-core", "proptest", DependencyKind::Development),
         ]);

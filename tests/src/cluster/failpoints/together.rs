@@ -31,7 +31,7 @@ const PATIENT: ClusterTimings = ClusterTimings {
 
 /// Tests the chosen failpoints one after the other on three hosts, each at its first hit. Returns their number.
 pub fn run(options: &Failpoints) -> Result<u32> {
-    let places = options.names(true);
+    let places = options.names(true)?;
     if places.is_empty() {
         return Ok(0);
     }
@@ -41,7 +41,7 @@ pub fn run(options: &Failpoints) -> Result<u32> {
         cluster.form().await?;
         let together = Together::new(&cluster);
         for place in &places {
-            together.dies_at(place).await.context(*place)?;
+            together.dies_at(place).await.with_context(|| place.clone())?;
         }
         Ok(())
     });
