@@ -40,13 +40,6 @@ pub enum QmpError {
     /// Certainly not executed.
     #[error("{command} was not sent: {reason}")]
     Closed { command: String, reason: Arc<CloseReason> },
-    /// Executed, but the response does not have the expected type: try `execute_raw`.
-    #[error("QEMU's answer to {command} is not of the expected form")]
-    Unexpected {
-        command: String,
-        #[source]
-        source: Arc<serde_json::Error>,
-    },
     /// Certainly not executed.
     #[error("the arguments of {command} are no JSON object: {problem}")]
     BadArguments { command: String, problem: String },
@@ -63,7 +56,7 @@ impl QmpError {
     /// Whether QEMU may have executed the command, or may still execute it.
     pub fn may_be_done(&self) -> bool {
         match self {
-            Self::NoAnswer { .. } | Self::Interrupted { .. } | Self::Unexpected { .. } => true,
+            Self::NoAnswer { .. } | Self::Interrupted { .. } => true,
             Self::Refused { .. }
             | Self::NotSent { .. }
             | Self::Closed { .. }

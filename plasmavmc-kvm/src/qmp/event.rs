@@ -1,6 +1,6 @@
 //! The events that QEMU sends.
 
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::sync::broadcast;
 
 /// When an event happened, as reported by QEMU, on the host's clock. -1 if QEMU could not determine the time.
@@ -17,21 +17,6 @@ pub struct Event {
     /// An object; null if the event has no data.
     pub data: Value,
     pub at: Option<EventTime>,
-}
-
-impl Event {
-    /// The event as a typed value, if this code knows the event and its values.
-    pub fn known(&self) -> Option<qapi::qmp::Event> {
-        let at = self.at?;
-        let mut whole = json!({
-            "event": self.name,
-            "timestamp": { "seconds": at.seconds, "microseconds": at.microseconds },
-        });
-        if !self.data.is_null() {
-            whole["data"] = self.data.clone();
-        }
-        serde_json::from_value(whole).ok()
-    }
 }
 
 /// Why there is no next event.

@@ -4,7 +4,6 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use qapi::Command;
 use serde_json::Value;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
@@ -36,20 +35,8 @@ impl Qmp {
         self.peer_pid
     }
 
-    /// Executes a command of QEMU's schema. Dropping the future withdraws the command if it has not been sent yet.
-    pub async fn execute<C: Command>(&self, command: &C, within: Duration) -> Result<C::Ok, QmpError> {
-        let arguments = serde_json::to_value(command).map_err(|error| QmpError::BadArguments {
-            command: C::NAME.to_owned(),
-            problem: error.to_string(),
-        })?;
-        let answer = self.send(C::NAME, arguments, None, false, within).await?;
-        serde_json::from_value(answer).map_err(|error| QmpError::Unexpected {
-            command: C::NAME.to_owned(),
-            source: Arc::new(error),
-        })
-    }
-
-    /// Executes any command. `arguments` is an object, or null for none.
+    /// Executes a command. `arguments` is an object, or null for none. Dropping the future withdraws the command if it
+    /// has not been sent yet.
     pub async fn execute_raw(&self, command: &str, arguments: Value, within: Duration) -> Result<Value, QmpError> {
         self.send(command, arguments, None, false, within).await
     }

@@ -162,7 +162,6 @@ mod tests {
             (event.name.as_str(), &event.data, event.at),
             ("NEWER", &Value::Null, None)
         );
-        assert!(event.known().is_none());
     }
 
     #[test]
@@ -176,10 +175,7 @@ mod tests {
                 other => panic!("{other:?}"),
             }
         };
-        let known = event("guest-shutdown").known();
-        assert!(matches!(known, Some(qapi::qmp::Event::SHUTDOWN { .. })), "{known:?}");
         let newer = event("guest-invented");
-        assert!(newer.known().is_none());
         assert_eq!(newer.data, json!({ "guest": true, "reason": "guest-invented" }));
     }
 }

@@ -1,7 +1,7 @@
 //! The QMP client: one connection to the monitor of one QEMU.
 //!
-//! The command and response types are those of the `qapi` crate. The transport is our own, because the crate's
-//! transport fails permanently on an unknown event, an unknown error class, or a late response. Here each of these
+//! Commands, responses and events are plain JSON. The transport is our own, because that of the `qapi` crate
+//! fails permanently on an unknown event, an unknown error class, or a late response. Here each of these
 //! affects at most the one command it belongs to.
 //!
 //! ```text

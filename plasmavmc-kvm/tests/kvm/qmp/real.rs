@@ -26,9 +26,9 @@ async fn a_paused_qemu_greets_and_tells_its_state() {
     let qmp = qemu.connect().await.qmp;
     assert!(qmp.greeting().version >= (7, 2, 0), "{:?}", qmp.greeting());
     assert_eq!(qmp.peer_pid(), Some(qemu.pid().as_raw_nonzero().get()));
-    let status = qmp.execute(&qapi::qmp::query_status {}, SOON).await.unwrap();
-    assert_eq!(status.status, qapi::qmp::RunState::prelaunch);
-    assert!(!status.running);
+    let status = qmp.execute_raw("query-status", json!({}), SOON).await.unwrap();
+    assert_eq!(status["status"], "prelaunch");
+    assert_eq!(status["running"], false);
 }
 
 #[tokio::test]
@@ -91,11 +91,10 @@ async fn events_are_told_to_every_subscriber() {
     let connection = qemu.connect().await;
     let (qmp, mut first) = (connection.qmp, connection.events);
     let mut second = qmp.events();
-    qmp.execute(&qapi::qmp::cont {}, SOON).await.unwrap();
+    qmp.execute_raw("cont", json!({}), SOON).await.unwrap();
     for events in [&mut first, &mut second] {
         let event = tokio::time::timeout(SOON, events.next()).await.unwrap().unwrap();
         assert_eq!(event.name, "RESUME");
-        assert!(matches!(event.known(), Some(qapi::qmp::Event::RESUME { .. })));
     }
     qmp.close().await;
     assert_eq!(first.next().await, Err(EventsError::Closed));
@@ -110,7 +109,7 @@ async fn a_killed_qemu_is_seen_at_once_and_a_command_to_it_says_why() {
     let reason = tokio::time::timeout(SOON, qmp.ended()).await.unwrap();
     assert!(matches!(*reason, CloseReason::Eof), "{reason}");
     assert!(killed.elapsed() < Duration::from_secs(2), "{:?}", killed.elapsed());
-    let error = qmp.execute(&qapi::qmp::query_status {}, SOON).await.unwrap_err();
+    let error = qmp.execute_raw("query-status", json!({}), SOON).await.unwrap_err();
     assert!(
         matches!(error, QmpError::Closed { .. }) && !error.may_be_done(),
         "{error}"
@@ -122,7 +121,7 @@ async fn a_stopped_qemu_misses_deadlines_and_its_late_answers_disturb_nobody() {
     let qemu = paused();
     let qmp = qemu.connect().await.qmp;
     qemu.stop().await;
-    let error = qmp.execute(&qapi::qmp::query_name {}, SHORT).await.unwrap_err();
+    let error = qmp.execute_raw("query-name", json!({}), SHORT).await.unwrap_err();
     assert!(
         matches!(error, QmpError::NoAnswer { .. }) && error.may_be_done(),
         "{error}"
@@ -130,13 +129,13 @@ async fn a_stopped_qemu_misses_deadlines_and_its_late_answers_disturb_nobody() {
     // Once the window is full of unanswered commands, it is known that nothing was sent.
     let mut unsent = 0;
     for _ in 0..10 {
-        let error = qmp.execute(&qapi::qmp::query_name {}, SHORT).await.unwrap_err();
+        let error = qmp.execute_raw("query-name", json!({}), SHORT).await.unwrap_err();
         unsent += usize::from(matches!(error, QmpError::NotSent { .. }));
     }
     assert_eq!(unsent, 4);
     qemu.signal(Signal::CONT);
-    let status = qmp.execute(&qapi::qmp::query_status {}, SOON).await.unwrap();
-    assert!(!status.running);
+    let status = qmp.execute_raw("query-status", json!({}), SOON).await.unwrap();
+    assert_eq!(status["running"], false);
 }
 
 #[tokio::test]
@@ -169,7 +168,7 @@ async fn a_monitor_is_reached_through_a_path_of_any_length() {
     let qemu = Qemu::start_in(directory, &["-S", "-m", "16"]);
     assert!(qemu.monitor().as_os_str().len() > 200);
     let qmp = qemu.connect().await.qmp;
-    qmp.execute(&qapi::qmp::query_status {}, SOON).await.unwrap();
+    qmp.execute_raw("query-status", json!({}), SOON).await.unwrap();
 }
 
 #[tokio::test]
