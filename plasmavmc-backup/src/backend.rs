@@ -10,13 +10,13 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use plasmavmc_storage::backup::BackupError;
 use plasmavmc_types::Repository;
 use rustic_backend::LocalBackend;
 use rustic_core::{BytesList, FileType, Id, ReadBackend, RusticResult, WriteBackend};
 use tempfile::NamedTempFile;
 
-use crate::BackupError;
-use crate::error::{PATIENCE, failure, text_of};
+use crate::error::{PATIENCE, failure, from_rustic, text_of};
 use crate::rest::Rest;
 
 /// What has happened at the target.
@@ -82,7 +82,7 @@ impl Backend {
         let (mut rclone, mut directory) = (None, None);
         let inner: Box<dyn WriteBackend> = if url.starts_with('/') {
             directory = Some(url.into());
-            Box::new(LocalBackend::new(url, None)?)
+            Box::new(LocalBackend::new(url, None).map_err(from_rustic)?)
         } else if let Some(url) = url.strip_prefix("rest:") {
             Box::new(Rest::new(url)?)
         } else {
@@ -105,11 +105,11 @@ impl Backend {
         let held = self.held.lock().take();
         let (id, content) = held.ok_or_else(|| BackupError::Worker("there is no snapshot".to_owned()))?;
         // A directory that was unmounted meanwhile takes files all the same.
-        if self.list(FileType::Config)?.is_empty() {
+        if self.list(FileType::Config).map_err(from_rustic)?.is_empty() {
             return Err(BackupError::NoRepository(self.location()));
         }
         self.watch.problem().map_or(Ok(()), Err)?;
-        Ok(self.write(FileType::Snapshot, &id, content)?)
+        self.write(FileType::Snapshot, &id, content).map_err(from_rustic)
     }
 
     fn write(&self, kind: FileType, id: &Id, content: BytesList) -> RusticResult<()> {

@@ -1,5 +1,33 @@
 //! The program `plasmavmc-backup`. The server starts it for each request. The machine that has an append-only target
 //! needs nothing else of ours.
+//!
+//! Backups in a repository of restic's format.
+//!
+//! ```text
+//!   server --Worker: frames on pipes-->   plasmavmc-backup   --rustic_core--> directory
+//!                                                                        +--> REST server
+//!                                                                        +--> rclone --> SFTP, S3
+//! ```
+//! The process can be killed when its target hangs, and gives back the memory of the index when it ends.
+//!
+//! One backup of a VM is one snapshot of restic's:
+//!
+//! ```text
+//!   /about/README, vm.json, cluster.json, ...     small files
+//!   /disks/NAME/GIB/MIB                           4 MiB of a disk from this offset on; blocks of zeros are left out
+//! ```
+//! Blocks are files, because restic takes a file that has not changed from the previous snapshot without reading it.
+//!
+//! Must never: leave a snapshot in the repository that lacks a block; create a repository unasked.
+
+#![forbid(unsafe_code)]
+
+mod backend;
+mod error;
+mod read;
+mod rest;
+mod serve;
+mod write;
 
 use std::process::ExitCode;
 
@@ -41,7 +69,7 @@ struct Expire {
 
 fn main() -> anyhow::Result<ExitCode> {
     let Command::Expire(flags) = Command::parse() else {
-        return Ok(plasmavmc_backup::serve());
+        return Ok(serve::serve());
     };
     let key = std::env::var("RESTIC_PASSWORD");
     let repository = Repository {
@@ -56,6 +84,6 @@ fn main() -> anyhow::Result<ExitCode> {
         monthly: flags.keep_monthly,
         yearly: flags.keep_yearly,
     };
-    println!("backups deleted: {}", plasmavmc_backup::expire(&repository, keep)?);
+    println!("backups deleted: {}", serve::expire(&repository, keep)?);
     Ok(ExitCode::SUCCESS)
 }

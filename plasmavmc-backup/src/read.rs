@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use plasmavmc_storage::backup::{Backup, BackupError, Frame};
 use rustic_core::repofile::{Node, SnapshotFile};
 use rustic_core::{IndexedFullStatus, Open, Repository};
 
-use crate::{Backup, BackupError, Frame};
+use crate::error::from_rustic;
 
 pub const ABOUT: &str = "about";
 pub const DISKS: &str = "disks";
@@ -38,11 +39,12 @@ pub fn backup_of(snapshot: &SnapshotFile) -> Option<Backup> {
 /// Finds a backup by the beginning of its id.
 pub fn find<S: Open>(repository: &Repository<S>, id: &str) -> Result<(SnapshotFile, Backup), BackupError> {
     let all = repository
-        .list::<rustic_core::repofile::SnapshotId>()?
+        .list::<rustic_core::repofile::SnapshotId>()
+        .map_err(from_rustic)?
         .map(|id| id.to_hex().to_string());
     let meant: Vec<String> = all.filter(|whole| whole.starts_with(id)).collect();
     let snapshot = match meant.len() {
-        1 => repository.get_snapshots(&meant)?.pop(),
+        1 => repository.get_snapshots(&meant).map_err(from_rustic)?.pop(),
         _ => None,
     };
     let found = snapshot.and_then(|snapshot| backup_of(&snapshot).map(|backup| (snapshot, backup)));
@@ -58,7 +60,11 @@ pub struct Files<'a> {
 impl Files<'_> {
     /// What is in a directory; nothing if there is none.
     fn list(&self, path: &[&str]) -> Result<Vec<Node>, BackupError> {
-        let mut nodes = self.repository.get_tree(&self.snapshot.tree)?.nodes;
+        let mut nodes = self
+            .repository
+            .get_tree(&self.snapshot.tree)
+            .map_err(from_rustic)?
+            .nodes;
         for name in path {
             nodes = match nodes.iter().find(|node| node.name == *name) {
                 Some(directory) => self.inside(directory)?,
@@ -70,12 +76,16 @@ impl Files<'_> {
 
     fn inside(&self, directory: &Node) -> Result<Vec<Node>, BackupError> {
         let tree = directory.subtree.map(|tree| self.repository.get_tree(&tree));
-        Ok(tree.transpose()?.map(|tree| tree.nodes).unwrap_or_default())
+        Ok(tree
+            .transpose()
+            .map_err(from_rustic)?
+            .map(|tree| tree.nodes)
+            .unwrap_or_default())
     }
 
     fn content(&self, file: &Node) -> Result<Vec<u8>, BackupError> {
         let mut content = Vec::new();
-        self.repository.dump(file, &mut content)?;
+        self.repository.dump(file, &mut content).map_err(from_rustic)?;
         match content.len() as u64 == file.meta.size {
             true => Ok(content),
             false => Err(BackupError::Damaged(format!("file {} is incomplete", file.name))),

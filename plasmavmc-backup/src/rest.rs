@@ -6,11 +6,11 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use http::{Method, Request, StatusCode, header};
+use plasmavmc_storage::backup::BackupError;
 use rustic_core::{BytesList, FileType, Id, ReadBackend, RusticResult, WriteBackend};
 use serde::Deserialize;
 use ureq::Agent;
 
-use crate::BackupError;
 use crate::error::{PATIENCE, failure};
 
 const VERSION_2: &str = "application/vnd.x.restic.rest.v2";

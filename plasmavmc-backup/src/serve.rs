@@ -8,6 +8,7 @@ use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
 use jiff::Zoned;
+use plasmavmc_storage::backup::{Backup, BackupError, Frame, Request};
 use plasmavmc_types::{Keep, Repository};
 use rustic_core::repofile::SnapshotFile;
 use rustic_core::{
@@ -16,8 +17,9 @@ use rustic_core::{
 };
 
 use crate::backend::{Backend, Watch};
+use crate::error::from_rustic;
 use crate::read::{self, backup_of, find};
-use crate::{Backup, BackupError, Frame, Request, write};
+use crate::write;
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
@@ -48,11 +50,14 @@ pub fn serve() -> ExitCode {
 fn open(repository: &Repository, watch: &Arc<Watch>, creates: bool) -> Result<(Opened, Arc<Backend>), BackupError> {
     let backend = Arc::new(Backend::open(repository, Arc::clone(watch))?);
     let backends = RepositoryBackends::new(backend.clone(), None);
-    let closed = rustic_core::Repository::new(&RepositoryOptions::default().no_cache(true), &backends)?;
+    let closed =
+        rustic_core::Repository::new(&RepositoryOptions::default().no_cache(true), &backends).map_err(from_rustic)?;
     let key = Credentials::password(&repository.key);
-    let opened = match closed.config_id()? {
-        Some(_) => closed.open(&key)?,
-        None if creates => closed.init(&key, &KeyOptions::default(), &ConfigOptions::default())?,
+    let opened = match closed.config_id().map_err(from_rustic)? {
+        Some(_) => closed.open(&key).map_err(from_rustic)?,
+        None if creates => closed
+            .init(&key, &KeyOptions::default(), &ConfigOptions::default())
+            .map_err(from_rustic)?,
         None => return Err(BackupError::NoRepository(repository.shown_url())),
     };
     Ok((opened, backend))
@@ -68,19 +73,30 @@ fn carry_out(watch: &Arc<Watch>) -> Result<Frame, BackupError> {
     match request {
         Request::Create => {}
         Request::List => {
-            let mut backups: Vec<Backup> = opened.get_all_snapshots()?.iter().filter_map(backup_of).collect();
+            let mut backups: Vec<Backup> = opened
+                .get_all_snapshots()
+                .map_err(from_rustic)?
+                .iter()
+                .filter_map(backup_of)
+                .collect();
             backups.sort_by_key(|backup| backup.created_at_ms);
             return Ok(Frame::Backups(backups));
         }
-        Request::Read { id, with_disks } => read::send(&opened.to_indexed()?, &id, with_disks)?,
-        Request::Write(new) => return write::save(&opened.to_indexed()?, &backend, new).map(Frame::Saved),
-        Request::Delete { id } => opened.delete_snapshots(&[find(&opened, &id)?.0.id])?,
+        Request::Read { id, with_disks } => read::send(&opened.to_indexed().map_err(from_rustic)?, &id, with_disks)?,
+        Request::Write(new) => {
+            return write::save(&opened.to_indexed().map_err(from_rustic)?, &backend, new).map(Frame::Saved);
+        }
+        Request::Delete { id } => opened
+            .delete_snapshots(&[find(&opened, &id)?.0.id])
+            .map_err(from_rustic)?,
         Request::Expire { vm, plan, keep } => {
             forget(&opened, keep, |backup| backup.vm == vm && backup.plan == plan.as_str())?;
         }
         Request::Prune => prune(&opened)?,
         Request::Check { reads_data } => {
-            let found = opened.check(CheckOptions::default().read_data(reads_data))?;
+            let found = opened
+                .check(CheckOptions::default().read_data(reads_data))
+                .map_err(from_rustic)?;
             if found.is_ok().is_err() {
                 let findings = found.0.iter().take(3).map(|(_, error)| error.to_string());
                 let first: Vec<String> = findings
@@ -100,7 +116,7 @@ fn carry_out(watch: &Arc<Watch>) -> Result<Frame, BackupError> {
 /// Deletes the backups that pass and are not to be kept, for each VM by itself. Returns how many.
 fn forget(opened: &Opened, keep: Keep, passes: impl Fn(&Backup) -> bool) -> Result<usize, BackupError> {
     let mut by_vm = BTreeMap::<_, Vec<SnapshotFile>>::new();
-    for snapshot in opened.get_all_snapshots()? {
+    for snapshot in opened.get_all_snapshots().map_err(from_rustic)? {
         if let Some(backup) = backup_of(&snapshot).filter(&passes) {
             by_vm.entry(backup.vm).or_default().push(snapshot);
         }
@@ -113,17 +129,21 @@ fn forget(opened: &Opened, keep: Keep, passes: impl Fn(&Backup) -> bool) -> Resu
     options.keep_yearly = count(keep.yearly);
     let mut expired = Vec::new();
     for snapshots in by_vm.into_values() {
-        let judged = options.apply(snapshots, &Zoned::now())?.into_iter();
+        let judged = options
+            .apply(snapshots, &Zoned::now())
+            .map_err(from_rustic)?
+            .into_iter();
         expired.extend(judged.filter(|judged| !judged.keep).map(|judged| judged.snapshot.id));
     }
-    opened.delete_snapshots(&expired)?;
+    opened.delete_snapshots(&expired).map_err(from_rustic)?;
     Ok(expired.len())
 }
 
 /// Takes no lock. Data is first only marked, and is deleted a day later if no backup has come to use it.
 fn prune(opened: &Opened) -> Result<(), BackupError> {
     let options = PruneOptions::default();
-    Ok(opened.prune(&options, opened.prune_plan(&options)?)?)
+    let plan = opened.prune_plan(&options).map_err(from_rustic)?;
+    opened.prune(&options, plan).map_err(from_rustic)
 }
 
 /// Retention for a target that is append-only to its cluster. Returns how many backups were deleted.

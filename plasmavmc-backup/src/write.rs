@@ -11,12 +11,13 @@ use std::sync::mpsc::{IntoIter, Receiver, SyncSender, sync_channel};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
+use plasmavmc_storage::backup::{Backup, BackupError, Frame, NewBackup};
 use rustic_core::repofile::{Metadata, Node, NodeType, SnapshotFile};
 use rustic_core::{BackupOptions, ReadSource, ReadSourceEntry, RusticResult};
 
 use crate::backend::Backend;
+use crate::error::from_rustic;
 use crate::read::{ABOUT, DISKS, Files, Indexed, SIZES, backup_of, find};
-use crate::{Backup, BackupError, Frame, NewBackup};
 
 const README: &str = include_str!("README.txt");
 
@@ -53,7 +54,7 @@ fn parent(repository: &Indexed, id: &str) -> Result<(Sizes, BTreeMap<String, Blo
         files.each_block(name, |start, block| {
             blocks.insert(start, (block.meta.size, block.meta.mtime));
             let mut pieces = block.content.iter().flatten();
-            Ok(pieces.try_for_each(|piece| repository.get_index_entry(piece).map(drop))?)
+            pieces.try_for_each(|piece| repository.get_index_entry(piece).map(drop).map_err(from_rustic))
         })?;
     }
     Ok((sizes, disks))
@@ -87,7 +88,9 @@ pub fn save(repository: &Indexed, backend: &Backend, new: NewBackup) -> Result<B
         fed: (0, 0),
     };
     let feeding = std::thread::Builder::new().spawn(move || feeder.feed(&new.sizes, parent))?;
-    let snapshot = repository.archive(&options, &Source(Mutex::new(Some(taken))), snapshot, &["/".into()])?;
+    let snapshot = repository
+        .archive(&options, &Source(Mutex::new(Some(taken))), snapshot, &["/".into()])
+        .map_err(from_rustic)?;
     let fed = feeding
         .join()
         .map_err(|_| BackupError::Worker("it has crashed".to_owned()))??;

@@ -1,5 +1,5 @@
 //! Gets images from outside into a pool of this host, and keeps replicas of disks for VMs of other hosts ([`replica`]).
-//! Reads and writes the content of disks for backups ([`content`]).
+//! Reads and writes the content of disks for backups ([`content`]), and calls the program that stores them ([`backup`]).
 //!
 //! ```text
 //!   catalogue: name --> address --fetch--> file with the published checksum --import--> POOL/image-DIGEST
@@ -11,6 +11,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod backup;
 pub mod catalogue;
 mod confined;
 pub mod content;

@@ -31,7 +31,6 @@ const EVERYTHING_BELOW_SERVER: &[&str] = &[
     "plasmavmc-guard",
     "plasmavmc-net",
     "plasmavmc-storage",
-    "plasmavmc-backup",
     "plasmavmc-identity",
     "plasmavmc-agent",
     "plasmavmc-proto",
@@ -85,7 +84,7 @@ const LAYERS: &[Layer] = &[
     },
     Layer {
         name: "plasmavmc-backup",
-        // Speaks HTTPS as the downloads of images do.
+        // Shares its protocol with the client there, and speaks HTTPS as the downloads of images do.
         workspace: &[TYPES, "plasmavmc-storage"],
         external: None,
         never: STORES,
@@ -137,7 +136,8 @@ const LAYERS: &[Layer] = &[
         name: "plasmavmc-server",
         workspace: EVERYTHING_BELOW_SERVER,
         external: None,
-        never: &[],
+        // Repositories are the work of the program plasmavmc-backup.
+        never: &["rustic_core"],
     },
     Layer {
         name: "plasmavmc-sim",

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use plasmavmc_backup::{Backup, Frame, NewBackup, Request as Ask, Worker};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::{backups, points};
 use plasmavmc_proto::api::backup_service_server::BackupService;
@@ -13,6 +12,7 @@ use plasmavmc_proto::api::{
     ListBackupsResponse, Operation, RemoveBackupTargetRequest, RestoreBackupRequest, RestoreSettingsRequest,
     RestoreSettingsResponse, TestBackupRequest, VmBackup,
 };
+use plasmavmc_storage::backup::{Backup, Frame, NewBackup, Request as Ask, Worker};
 use plasmavmc_storage::content::{Reader, is_zero};
 use plasmavmc_types::{BackupState, DiskWork, LastBackup, RepositoryWork, ShortName, Task, VmId, VmRecord};
 use tokio::time::{Instant, sleep_until, timeout};

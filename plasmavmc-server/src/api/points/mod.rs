@@ -19,9 +19,9 @@ mod snapshots;
 mod targets;
 pub(super) mod transfer;
 
-use plasmavmc_backup::BackupError;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::lifecycle::Rejection;
+use plasmavmc_storage::backup::BackupError;
 use plasmavmc_types::{Invalid, ShortName, VmId};
 
 pub use jobs::{OpenJobs, keep_working};

@@ -6,12 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use plasmavmc_backup::{BackupError, Frame, Request, Saved, Worker};
 use plasmavmc_core::code::Code;
 use plasmavmc_core::points::{self, AtHome};
 use plasmavmc_core::restored::{self, Purpose};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::{self, RestoreBackupRequest};
+use plasmavmc_storage::backup::{BackupError, Frame, Request, Saved, Worker};
 use plasmavmc_types::{
     AgentHealth, AgentPolicy, BackupState, BootedBackup, Disk, DiskWork, Generation, HostId, LastBackup, ObservedState,
     OperationId, OperationKind, PowerWanted, ShortName, Task, VmId, VmName, VmNumber, VmRecord, VmRecordParts, VmSpec,

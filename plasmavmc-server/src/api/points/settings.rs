@@ -4,12 +4,12 @@
 
 use std::collections::BTreeMap;
 
-use plasmavmc_backup::{BackupError, Saved};
 use plasmavmc_core::backups;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::restored::{self, Purpose};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::{MissingVm, RestoreSettingsResponse};
+use plasmavmc_storage::backup::{BackupError, Saved};
 use plasmavmc_types::{Network, PowerWanted, VmId, VmRecord, VmSpec};
 use serde_json::Value;
 

@@ -2,11 +2,11 @@
 
 use std::num::{NonZeroU32, NonZeroU64};
 
-use plasmavmc_backup::{BackupError, Request, Worker};
 use plasmavmc_core::code::Code;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::{backups, points};
 use plasmavmc_proto::api::{self, AddBackupTargetRequest, AddBackupTargetResponse, BackupSettings};
+use plasmavmc_storage::backup::{BackupError, Request, Worker};
 use plasmavmc_types::{
     BackupPlan, BackupTarget, Checks, Keep, LabelKey, LabelValue, Repository, RepositoryWork, ShortName, VmId, VmName,
 };

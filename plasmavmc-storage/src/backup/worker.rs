@@ -10,7 +10,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::timeout;
 
-use crate::{Backup, BackupError, Frame, Request, Saved};
+use super::{Backup, BackupError, Frame, Request, Saved};
 
 const PROGRAM: &str = "plasmavmc-backup";
 /// A worker says every few seconds that it is alive, but it gets the processor only after the guests.

@@ -6,7 +6,7 @@ use std::io::{self, BufRead, Write};
 use plasmavmc_types::{Keep, Repository, ShortName, VmId};
 use serde::{Deserialize, Serialize};
 
-use crate::BackupError;
+use super::BackupError;
 
 /// No file or block is larger.
 const MAX_DATA_BYTES: usize = 256 << 20;
@@ -99,14 +99,14 @@ pub enum Frame {
 }
 
 impl Frame {
-    pub(crate) fn line(&self, data: &[u8]) -> io::Result<Vec<u8>> {
+    pub(super) fn line(&self, data: &[u8]) -> io::Result<Vec<u8>> {
         let mut line = serde_json::to_vec(&(self, data.len()))?;
         line.push(b'\n');
         Ok(line)
     }
 
     /// The frame in a line, and room for its data.
-    pub(crate) fn of_line(line: &str) -> io::Result<(Self, Vec<u8>)> {
+    pub(super) fn of_line(line: &str) -> io::Result<(Self, Vec<u8>)> {
         if line.is_empty() {
             return Err(io::Error::other("it has ended"));
         }
@@ -117,7 +117,7 @@ impl Frame {
         }
     }
 
-    pub(crate) fn read(input: &mut dyn BufRead) -> io::Result<(Self, Vec<u8>)> {
+    pub fn read(input: &mut dyn BufRead) -> io::Result<(Self, Vec<u8>)> {
         let mut line = String::new();
         input.read_line(&mut line)?;
         let (frame, mut data) = Self::of_line(&line)?;
@@ -126,14 +126,14 @@ impl Frame {
     }
 
     /// Writes it to standard output.
-    pub(crate) fn send(&self, data: &[u8]) -> io::Result<()> {
+    pub fn send(&self, data: &[u8]) -> io::Result<()> {
         let mut output = io::stdout().lock();
         output.write_all(&self.line(data)?)?;
         output.write_all(data)?;
         output.flush()
     }
 
-    pub(crate) fn unexpected(&self) -> BackupError {
+    pub fn unexpected(&self) -> BackupError {
         BackupError::Worker(format!("{self:?} was not expected"))
     }
 }

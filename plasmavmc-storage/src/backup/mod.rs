@@ -1,0 +1,11 @@
+//! The client of the program `plasmavmc-backup`, and the protocol between the two.
+//!
+//! Only that program links the libraries that work on repositories.
+
+mod error;
+mod frame;
+mod worker;
+
+pub use error::BackupError;
+pub use frame::{Backup, Frame, NewBackup, Request, Saved};
+pub use worker::Worker;
