@@ -56,5 +56,4 @@ mod user;
 mod vm;
 mod volume;
 
-pub use failure::Exit;
-pub use run::run;
+pub use run::main;

@@ -1,6 +1,7 @@
 //! Runs a command line and returns its exit status.
 
 use std::ffi::OsString;
+use std::process::ExitCode;
 
 use clap::error::{ContextKind, ContextValue};
 use clap::{ColorChoice, CommandFactory, FromArgMatches};
@@ -16,6 +17,16 @@ use crate::{
 
 /// Commands of the server's own program, which people also look for here.
 const OF_SERVER: [&str; 5] = ["recover", "end-vms", "take-over", "setup-bridge", "remove-bridge"];
+
+/// The body of `main`. It is here so that the futures of all commands are compiled once, with this library.
+pub fn main() -> anyhow::Result<ExitCode> {
+    // A command does little in parallel, and starts faster with one thread.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let exit = runtime.block_on(run(std::env::args_os()));
+    // The thread that reads standard input may block forever, so it is not waited for.
+    runtime.shutdown_background();
+    Ok(ExitCode::from(exit as u8))
+}
 
 /// Runs one command line.
 pub async fn run(line: impl IntoIterator<Item = OsString>) -> Exit {

@@ -68,7 +68,7 @@ pub const LARGEST_ANSWER: usize = 64 * 1024 * 1024;
 
 /// A request with one response.
 pub trait Ask: Clone {
-    type Answer;
+    type Answer: 'static;
 
     /// The id that makes a retry safe, if the call changes anything.
     fn request_id(&self) -> Option<&str>;
@@ -79,7 +79,7 @@ pub trait Ask: Clone {
 
 /// A request with a stream of responses.
 pub trait Follow: Clone {
-    type Item;
+    type Item: 'static;
 
     fn open(self, channel: Channel) -> impl Future<Output = Result<Streaming<Self::Item>, Status>>;
 }

@@ -10,9 +10,11 @@ mod access;
 mod calls;
 mod server;
 
+use std::any::Any;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use futures::future::LocalBoxFuture;
 use tonic::{Code, Status, Streaming};
 
 use crate::failure::{Answer, Failure, Tried, Why};
@@ -73,8 +75,10 @@ impl Client {
     /// can be reached gets all the time that is left, so that no other one begins the same work.
     pub async fn ask_patiently<Q: Ask>(&self, doing: &str, request: Q) -> Result<Q::Answer, Failure> {
         let request_id = request.request_id().map(str::to_owned);
-        let attempt = |channel, limit| request.clone().send(channel, limit);
-        self.attempts(doing, request_id, |_| 1, attempt).await
+        let attempt = |channel, limit| boxed(request.clone().send(channel, limit));
+        self.retry(doing, request_id, Budget::AllForFirst, &attempt)
+            .await
+            .map(unboxed)
     }
 
     /// Opens a stream on one server.
@@ -86,25 +90,24 @@ impl Client {
     /// Makes an attempt at one server after the other, and starts another round if a server asked for a retry.
     pub async fn go_round<T, F, A>(&self, doing: &str, request_id: Option<String>, attempt: A) -> Result<T, Failure>
     where
+        T: 'static,
         A: Fn(Channel, Duration) -> F,
         F: Future<Output = Result<T, Status>>,
     {
-        let shares = |servers_left: usize| u32::try_from(servers_left).unwrap_or(1);
-        self.attempts(doing, request_id, shares, attempt).await
+        let attempt = |channel, limit| boxed(attempt(channel, limit));
+        self.retry(doing, request_id, Budget::Shared, &attempt)
+            .await
+            .map(unboxed)
     }
 
-    /// `shares` says into how many parts the time is divided if this many servers are left. The next one gets one part.
-    async fn attempts<T, F, A>(
+    /// The only retry loop. It does not know the type of the answer, so it is compiled once and not for every call.
+    async fn retry(
         &self,
         doing: &str,
         request_id: Option<String>,
-        shares: impl Fn(usize) -> u32,
-        attempt: A,
-    ) -> Result<T, Failure>
-    where
-        A: Fn(Channel, Duration) -> F,
-        F: Future<Output = Result<T, Status>>,
-    {
+        budget: Budget,
+        attempt: &Attempt<'_, '_>,
+    ) -> Result<AnyAnswer, Failure> {
         let begun = Instant::now();
         loop {
             let mut tried = Vec::new();
@@ -114,9 +117,12 @@ impl Client {
                 if left.is_zero() && nth > 0 {
                     break;
                 }
-                let share = left / shares(self.servers.len() - nth);
+                let share = match budget {
+                    Budget::Shared => left / u32::try_from(self.servers.len() - nth).unwrap_or(1),
+                    Budget::AllForFirst => left,
+                };
                 let server = &self.servers[index];
-                match attempt_on(server, share, &attempt).await {
+                match attempt_on(server, share, attempt).await {
                     Ok(answer) => {
                         self.preferred.store(index, Ordering::Relaxed);
                         return Ok(answer);
@@ -143,6 +149,27 @@ impl Client {
     }
 }
 
+/// How the remaining time is divided between the servers that have not been tried in this round.
+#[derive(Clone, Copy)]
+enum Budget {
+    Shared,
+    AllForFirst,
+}
+
+type AnyAnswer = Box<dyn Any>;
+type Call<'call> = LocalBoxFuture<'call, Result<AnyAnswer, Status>>;
+type Attempt<'a, 'call> = dyn Fn(Channel, Duration) -> Call<'call> + 'a;
+
+fn boxed<'call, T: 'static>(call: impl Future<Output = Result<T, Status>> + 'call) -> Call<'call> {
+    Box::pin(async move { call.await.map(|answer| Box::new(answer) as AnyAnswer) })
+}
+
+fn unboxed<T: 'static>(answer: AnyAnswer) -> T {
+    *answer
+        .downcast()
+        .expect("the retry loop returns what the attempt has boxed")
+}
+
 /// Why an attempt failed.
 enum Setback {
     /// The answer of the cluster: another server would return the same.
@@ -150,11 +177,7 @@ enum Setback {
     Next(Why),
 }
 
-async fn attempt_on<T, F, A>(server: &Server, limit: Duration, attempt: &A) -> Result<T, Setback>
-where
-    A: Fn(Channel, Duration) -> F,
-    F: Future<Output = Result<T, Status>>,
-{
+async fn attempt_on(server: &Server, limit: Duration, attempt: &Attempt<'_, '_>) -> Result<AnyAnswer, Setback> {
     let begun = Instant::now();
     let channel = server.channel(limit.min(CONNECT_WITHIN)).await;
     let channel = channel.map_err(Setback::Next)?;

@@ -139,7 +139,7 @@ fn vm(name: &str) -> Vm {
 
 async fn plasmavmc(fake: &Fake, line: &str) -> Exit {
     let words = ["plasmavmc", "--server", &fake.address].into_iter();
-    crate::run(words.chain(line.split_whitespace()).map(OsString::from)).await
+    crate::run::run(words.chain(line.split_whitespace()).map(OsString::from)).await
 }
 
 #[tokio::test]

@@ -69,7 +69,7 @@ async fn run(fake: &Fake, command: &str, text: &str) -> Exit {
     let file = folder.path().join("a.yaml");
     std::fs::write(&file, text).unwrap();
     let line = format!("plasmavmc --server {} {command} -f {}", fake.address, file.display());
-    crate::run(line.split_whitespace().map(OsString::from)).await
+    crate::run::run(line.split_whitespace().map(OsString::from)).await
 }
 
 #[tokio::test]
