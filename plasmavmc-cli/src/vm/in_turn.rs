@@ -274,7 +274,11 @@ mod tests {
             let fake = shop().await;
             let words = ["plasmavmc", "--server", &fake.address];
             let words = words.into_iter().chain(line.split_whitespace());
-            assert_eq!(crate::run::run(words.map(OsString::from)).await, Exit::Refused, "{line}");
+            assert_eq!(
+                crate::run::run(words.map(OsString::from)).await,
+                Exit::Refused,
+                "{line}"
+            );
             let asked: Vec<GetVmRequest> = fake.requests(call);
             let asked: Vec<&str> = asked.iter().map(|request| request.id.as_str()).collect();
             assert_eq!(asked, expected, "{line}");

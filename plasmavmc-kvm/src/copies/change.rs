@@ -1,6 +1,7 @@
 //! Changes which replicas the guest's writes go to. All disks change in one pause.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use plasmavmc_types::Disk;
 use serde_json::{Value, json};
@@ -10,6 +11,10 @@ use super::replica::{ReplicaName, failing, hold_node, is_replica, set_node, set_
 use super::{COMMAND, Copies, CopiesError, DISK_COMMAND, key, unless_refused};
 use crate::argv::{disk_node, top_options};
 use crate::file;
+use crate::qmp::QmpError;
+
+/// After this time, QEMU's main loop counts as blocked.
+const YANK_IN_BAND_TIMEOUT: Duration = Duration::from_millis(200);
 
 impl Copies {
     /// Pauses the guest, copies what is left, and lets the replica take part in every write, beside those that stay.
@@ -122,11 +127,24 @@ impl Copies {
         Ok(())
     }
 
+    /// Sends `yank` in band, so that QEMU's main loop executes it.
+    ///
+    /// Out of band, it runs on another thread and takes two locks in the opposite order of NBD's reconnect, which the
+    /// main loop starts right after a failed write: QEMU can deadlock. So that is only for a main loop that is blocked,
+    /// as it is while it waits for a silent replica.
     async fn yank(&self, node: &str) -> Result<(), CopiesError> {
         let instances = json!({ "instances": [{ "type": "block-node", "node-name": node }] });
-        Ok(unless_refused(
-            self.qmp.execute_urgent("yank", instances, COMMAND).await,
-        )?)
+        let result = match self
+            .qmp
+            .execute_raw("yank", instances.clone(), YANK_IN_BAND_TIMEOUT)
+            .await
+        {
+            Err(QmpError::NoAnswer { .. } | QmpError::NotSent { .. }) => {
+                self.qmp.execute_urgent("yank", instances, COMMAND).await
+            }
+            result => result,
+        };
+        Ok(unless_refused(result)?)
     }
 
     pub(super) async fn status(&self) -> Result<String, CopiesError> {

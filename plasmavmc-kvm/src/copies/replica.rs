@@ -91,7 +91,8 @@ impl Replica {
             "node-name": self.name.node(disk),
             "server": { "type": "inet", "host": address.ip().to_string(), "port": address.port().to_string() },
             "export": self.name.export_of(&disk.name),
-            // A lost connection is an error at once, and nobody connects again: what was not flushed may be gone.
+            // A lost connection is an error at once: what was not flushed may be gone. QEMU still tries to reconnect
+            // at the next request, until the connection is cut with `yank`.
             "reconnect-delay": 0,
             "discard": "unmap",
             "tls-creds": self.name.key_id(),

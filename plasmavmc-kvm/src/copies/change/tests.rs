@@ -1,10 +1,13 @@
-//! Changes that a server began and did not finish, with a real QEMU.
+//! Changes that a server began and did not finish, and replicas that fail, with a real QEMU.
 
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use plasmavmc_types::{DiskLocation, ShortName, VmName, VmSpec, VmSpecFields};
 use tempfile::TempDir;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{UnixListener, UnixStream};
 
 use super::*;
 
@@ -80,5 +83,88 @@ async fn a_change_that_was_interrupted_anywhere_is_finished_or_undone() {
             copies.qmp.execute_all(begun, COMMAND).await.unwrap();
             change(if step % 2 == 0 { before } else { after }).await;
         }
+    }
+}
+
+/// An NBD server that fails at the first request of each connection: it disconnects, or never answers.
+async fn failing_replica(socket: PathBuf, disconnects: bool) {
+    const EXPORT_NAME: u32 = 1;
+    const REPLY: u64 = 0x3_e889_0455_65a9;
+    const UNSUPPORTED: u32 = 0x8000_0001;
+    const CAN_FLUSH: u16 = 5;
+    let serve = async move |mut client: UnixStream| {
+        client.write_all(b"NBDMAGICIHAVEOPT\0\x03").await?;
+        client.read_u32().await?;
+        loop {
+            client.read_u64().await?;
+            let (option, length) = (client.read_u32().await?, client.read_u32().await?);
+            client.read_exact(&mut vec![0; length as usize]).await?;
+            if option == EXPORT_NAME {
+                break;
+            }
+            client.write_u64(REPLY).await?;
+            for word in [option, UNSUPPORTED, 0] {
+                client.write_u32(word).await?;
+            }
+        }
+        client.write_u64(SIZE_BYTES).await?;
+        client.write_u16(CAN_FLUSH).await?;
+        client.read_exact(&mut [0; 28]).await?;
+        if !disconnects {
+            client.read_to_end(&mut Vec::new()).await?;
+        }
+        std::io::Result::Ok(())
+    };
+    let listener = UnixListener::bind(socket).unwrap();
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            tokio::spawn(async move { serve(client).await });
+        }
+    });
+}
+
+/// Writes to a failing replica and flushes, as QEMU does when it pauses a guest, and cuts the connection meanwhile.
+async fn cut_during_a_write(disconnects: bool, rounds: u64) {
+    let location = DiskLocation::File { path: "/disk".into() };
+    let disk = Disk::new(ShortName::new("root").unwrap(), location, 1);
+    let (qemu, copies) = start(&disk).await;
+    let socket = qemu.directory.path().join("nbd");
+    failing_replica(socket.clone(), disconnects).await;
+    for round in 0..rounds {
+        let name = ReplicaName::new("b", round, 1);
+        let node = name.node(&disk);
+        let server = json!({ "type": "unix", "path": socket });
+        let replica = json!({ "driver": "nbd", "node-name": node, "server": server, "reconnect-delay": 0 });
+        let children = json!([memory("own"), node]);
+        let set = json!({ "driver": "quorum", "node-name": "set", "vote-threshold": 2, "children": children });
+        let added = vec![("blockdev-add", replica), ("blockdev-add", set)];
+        copies.carry_out(vec![added]).await.unwrap();
+
+        let mut events = copies.qmp.events();
+        let io = ["qemu-io set \"write 0 4k\"", "qemu-io set flush"];
+        let io = io.map(|line| ("human-monitor-command", json!({ "command-line": line })));
+        let cut = async {
+            while disconnects && events.next().await.unwrap().name != "QUORUM_REPORT_BAD" {}
+            copies.cut(std::slice::from_ref(&name)).await
+        };
+        let (written, cut) = tokio::join!(biased; copies.carry_out(vec![io.into()]), cut);
+        assert!(written.is_ok() && cut.is_ok(), "round {round}: {written:?}, {cut:?}");
+        copies
+            .carry_out(vec![vec![remove("set"), remove(&node)]])
+            .await
+            .unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_silent_replica_is_cut_off_while_qemu_waits_for_it() {
+    cut_during_a_write(false, 1).await;
+}
+
+mod slow {
+    /// With `yank` out of band, QEMU 7.2 deadlocks once in some thousand rounds.
+    #[tokio::test]
+    async fn cutting_off_a_replica_that_has_just_failed_never_hangs_qemu() {
+        super::cut_during_a_write(true, 20_000).await;
     }
 }
