@@ -32,6 +32,7 @@ pub mod hosts;
 pub mod members;
 pub mod prose;
 pub mod site;
+mod stacks;
 pub mod torture;
 pub mod trace;
 pub mod vms;

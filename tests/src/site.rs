@@ -31,6 +31,7 @@ impl Site {
     pub fn below(parent: &Path) -> Result<Self> {
         std::fs::create_dir_all(parent).with_context(|| format!("making {}", parent.display()))?;
         let directory = tempfile::Builder::new().prefix("plasmavmc-").tempdir_in(parent)?.keep();
+        crate::stacks::watch(&directory);
         let keep = std::env::var_os(KEEP_ENV).map_or("", |_| "keep");
         let reaper = Command::new("bash")
             .args(["-c", REAPER, "plasmavmc-reaper"])

@@ -233,7 +233,9 @@ pub fn with_cluster<F: Future<Output = Result<()>>>(size: usize, test: impl FnOn
     let outcome = runtime.block_on(async {
         let cluster = Arc::new(Cluster::start(size).await?);
         let outcome = test(Arc::clone(&cluster)).await;
-        outcome.with_context(|| cluster.last_words())
+        outcome
+            .inspect_err(|_| crate::stacks::print())
+            .with_context(|| cluster.last_words())
     });
     if let Err(error) = outcome {
         panic!("{error:?}");

@@ -102,8 +102,8 @@ impl HostedCluster {
 
     /// Runs code that connects to the hosts.
     pub fn run<T: Send, F: Future<Output = Result<T>>>(&self, work: impl FnOnce() -> F + Send) -> Result<T> {
-        self.lab
-            .run_made(async || work().await.with_context(|| self.last_words_of(15)))
+        let outcome = self.lab.run_made(work).inspect_err(|_| crate::stacks::print());
+        outcome.with_context(|| self.last_words_of(15))
     }
 
     /// Founds the cluster and waits until all hosts have joined.

@@ -47,6 +47,7 @@ impl Lab {
             return Err(LabError::NotRoot { uid: uid.as_raw() });
         }
         let directory = OwnedDirectory::create("lab")?;
+        crate::stacks::watch(directory.path());
         let mut unshare = Command::new("unshare");
         unshare.args(["--net", "--mount", "--"]);
         let anchor = Holder::start(unshare, "echo ready", "the switch")?;

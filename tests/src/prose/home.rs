@@ -194,6 +194,9 @@ impl Home {
             NAMES[host], block.line, block.script
         );
         let is_done = status.is_some_and(|status| status.success());
+        if !is_done {
+            crate::stacks::print();
+        }
         ensure!(
             is_done,
             "line {}, on {}: {status:?}\n{}\n{text}\n--- its server's last words\n{}",

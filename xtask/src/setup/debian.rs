@@ -54,6 +54,11 @@ pub const FOR_NAMESPACES: &[Program] = &[
         used_for: "names and addresses in the private networks of VMs",
     },
     Program {
+        name: "eu-stack",
+        package: "elfutils",
+        used_for: "the stacks of a QEMU that hangs",
+    },
+    Program {
         name: FAKETIME,
         package: "libfaketime",
         used_for: "stepping the clock of a host",

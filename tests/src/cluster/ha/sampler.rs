@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use crate::stacks::vm_of;
+
 /// The bit of SIGKILL in the signal masks of /proc.
 const SIGKILL_BIT: u64 = 1 << 8;
 /// The sampling interval.
@@ -160,20 +162,6 @@ fn look(known: &mut BTreeMap<u32, Option<String>>, below: &std::path::Path) -> V
         }
     }
     found
-}
-
-fn vm_of(pid: u32, below: &std::path::Path) -> Option<String> {
-    let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).ok()?;
-    if !name.starts_with("qemu-system") {
-        return None;
-    }
-    let directory = std::fs::read_link(format!("/proc/{pid}/cwd")).ok()?;
-    // VMs of other tests do not count: they may migrate, and then have two processes. A host with a root file system of
-    // its own sees other paths, but has mounted it from this lab.
-    let mounts = std::fs::read_to_string(format!("/proc/{pid}/mountinfo")).ok()?;
-    let is_ours = directory.starts_with(below) || mounts.contains(&format!("{}/", below.display()));
-    let vm = directory.file_name()?.to_str()?.to_owned();
-    is_ours.then_some(vm)
 }
 
 /// Whether the process can execute. One with a pending SIGKILL never returns from the kernel, though it is shown as
