@@ -9,6 +9,7 @@
 //!   alerts     on the Raft leader: view -> core::alerts -> mail and webhook
 //!   cluster    founding and joining a cluster, the cluster port
 //!   clock      the wall clock;  chain: an error with its causes;  shares: limits per client;  peers: other servers
+//!   task       starts tasks, with boxed futures
 //!   bridge     setup-bridge: puts the network card of this host into a bridge
 //!   serve      starts and stops all of it, in order
 //!   program    the body of `main`; failpoint: places where a test program kills the process
@@ -36,6 +37,7 @@ mod recover;
 pub mod serve;
 mod shares;
 pub mod store;
+mod task;
 
 #[cfg(test)]
 mod played;

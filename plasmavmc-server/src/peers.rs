@@ -12,6 +12,8 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
+use crate::task;
+
 /// The cluster port of a server.
 pub type Server = NodeClient<Channel>;
 
@@ -37,7 +39,7 @@ pub async fn ask<T, F>(
     call: impl FnOnce(Server) -> F,
 ) -> Result<T, Status>
 where
-    F: Future<Output = Result<Response<T>, Status>>,
+    F: Future<Output = Result<Response<T>, Status>> + Send,
 {
     let options = ConnectOptions {
         tls: Some(Arc::clone(tls)),
@@ -45,7 +47,7 @@ where
     };
     let channel = transport::connect(address.as_str(), &options);
     let server = NodeClient::new(channel.map_err(|error| Status::unavailable(error.to_string()))?);
-    match timeout(within, call(server)).await {
+    match timeout(within, task::boxed(call(server))).await {
         Ok(answer) => Ok(answer?.into_inner()),
         Err(_) => {
             let seconds = within.as_secs();

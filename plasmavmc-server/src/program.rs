@@ -10,6 +10,7 @@ use crate::bridge::{self, BridgeError};
 use crate::config::{Command, Config, ConfigError, LogSettings, RecoverFlags};
 use crate::host_agent::instance::Instance;
 use crate::serve;
+use crate::task;
 use anstream::{AutoStream, ColorChoice};
 use anyhow::Context;
 use plasmavmc_types::InstanceNonce;
@@ -62,7 +63,7 @@ fn run(config: Config) -> anyhow::Result<()> {
         .context("threads cannot be started")?;
     let outcome = runtime.block_on(async {
         let stop = CancellationToken::new();
-        tokio::spawn(stop_on_signal(stop.clone())?);
+        task::spawn(stop_on_signal(stop.clone())?);
         Ok(serve::run(config, stop).await?)
     });
     runtime.shutdown_timeout(LEAVE_WITHIN);

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chainfire::kv::{Consistency, Kv};
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use plasmavmc_core::scope::Scope;
@@ -31,6 +32,8 @@ const CATCH_UP_WITHIN: Duration = Duration::from_secs(5);
 const HOST_KNOWN_WITHIN: Duration = Duration::from_millis(500);
 /// How often a change is tried while others change the same things.
 const TRIES: u32 = 8;
+
+type Decide<'a> = dyn FnMut(&ClusterView) -> Result<Option<Transaction>, ApiError> + Send + 'a;
 /// The most open watches of VMs, events and operations on one server.
 const WATCHES: usize = 1000;
 /// The most open consoles. Operators need them when something is wrong, so watches do not count against this limit.
@@ -125,34 +128,45 @@ impl Backend {
 
     /// Writes what `decide` makes of the current data, and decides again if others have changed it meanwhile. `None`
     /// changes nothing.
-    pub async fn change(
-        &self,
-        decide: impl Fn(&ClusterView) -> Result<Option<Transaction>, ApiError>,
-    ) -> Result<(), ApiError> {
-        self.change_to(|view| Ok((decide(view)?, ()))).await
+    pub fn change<'a>(
+        &'a self,
+        decide: impl FnMut(&ClusterView) -> Result<Option<Transaction>, ApiError> + Send + 'a,
+    ) -> BoxFuture<'a, Result<(), ApiError>> {
+        self.change_boxed(Box::new(decide))
     }
 
     /// As [`Self::change`]. Also returns what the final decision says.
-    pub async fn change_to<T>(
+    pub async fn change_to<T: Send>(
         &self,
-        decide: impl Fn(&ClusterView) -> Result<(Option<Transaction>, T), ApiError>,
+        decide: impl Fn(&ClusterView) -> Result<(Option<Transaction>, T), ApiError> + Send,
     ) -> Result<T, ApiError> {
-        for _ in 0..TRIES {
-            self.catch_up().await?;
-            let (write, decided) = self.cache.read(&decide)?;
-            let Some(write) = write else {
-                return Ok(decided);
-            };
-            match commit(&*self.kv, write).await {
-                Ok(committed) => {
-                    self.reached(committed.revision).await?;
-                    return Ok(decided);
+        let mut decided = None;
+        let latest = &mut decided;
+        self.change(move |view| {
+            let (write, value) = decide(view)?;
+            *latest = Some(value);
+            Ok(write)
+        })
+        .await?;
+        Ok(decided.expect("a change succeeds only after a decision"))
+    }
+
+    /// Not generic, so that it is compiled once and not for every caller.
+    fn change_boxed<'a>(&'a self, mut decide: Box<Decide<'a>>) -> BoxFuture<'a, Result<(), ApiError>> {
+        Box::pin(async move {
+            for _ in 0..TRIES {
+                self.catch_up().await?;
+                let Some(write) = self.cache.read(&mut decide)? else {
+                    return Ok(());
+                };
+                match commit(&*self.kv, write).await {
+                    Ok(committed) => return self.reached(committed.revision).await,
+                    Err(WriteError::Raced) => {}
+                    Err(error) => return Err(error.into()),
                 }
-                Err(WriteError::Raced) => {}
-                Err(error) => return Err(error.into()),
             }
-        }
-        Err(ApiError::Contended { tries: TRIES })
+            Err(ApiError::Contended { tries: TRIES })
+        })
     }
 
     /// Reads the cache, together with what is known of the hosts' heartbeats.

@@ -32,6 +32,7 @@ use super::error::ApiError;
 use super::{Backend, Member};
 use crate::chain::chain;
 use crate::shares::Share;
+use crate::task;
 
 /// The most bytes in one message.
 pub const PIECE_BYTES: usize = 64 * 1024;
@@ -228,7 +229,7 @@ fn relay(
     end: impl Future<Output = ApiError> + Send + 'static,
 ) -> Output {
     let (sender, output) = mpsc::channel(QUEUE);
-    tokio::spawn(async move {
+    task::spawn(async move {
         let _permit = permit;
         let reason = tokio::select! {
             reason = end => reason,

@@ -41,6 +41,7 @@ use crate::host_agent::migration;
 use crate::host_agent::{Attached, ConsoleError, Keyboard};
 use crate::peers::ask;
 use crate::shares::Share;
+use crate::task;
 
 /// The most bytes in one message; the scroll-back takes several.
 const MESSAGE_BYTES: usize = 64 * 1024;
@@ -167,7 +168,7 @@ fn here(
     let stop = place.backend.stop.clone();
     let (sender, output) = mpsc::channel(QUEUE);
     let keyboard = attached.keyboard();
-    tokio::spawn(async move {
+    task::spawn(async move {
         let _permit = permit;
         let (called, typed) = (first.id, first.data);
         let reason = tokio::select! {
@@ -251,7 +252,7 @@ pub async fn elsewhere<T, F>(
 ) -> Result<BoxStream<'static, Result<T, Status>>, ApiError>
 where
     T: Send + 'static,
-    F: Future<Output = Result<Response<Streaming<T>>, Status>>,
+    F: Future<Output = Result<Response<Streaming<T>>, Status>> + Send,
 {
     let unreachable = |why: String| ApiError::HostUnreachable {
         host: owner.name.clone(),
@@ -291,7 +292,7 @@ pub fn passed_on<T: Send + 'static>(
 /// What the client sends, until it disconnects.
 pub fn sent<T: Send + 'static>(first: T, mut input: Streaming<T>) -> ReceiverStream<T> {
     let (sender, sent) = mpsc::channel(QUEUE);
-    tokio::spawn(async move {
+    task::spawn(async move {
         let mut next = Some(first);
         while let Some(message) = next {
             if sender.send(message).await.is_err() {

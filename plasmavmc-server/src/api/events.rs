@@ -22,6 +22,7 @@ use super::{Api, find_host, history};
 use crate::clock::wall_ms;
 use crate::shares::Share;
 use crate::store::{Change, Changes, ChangesError, Entry, Key};
+use crate::task;
 
 /// How many events a slow client may lag behind.
 const QUEUE: usize = 1024;
@@ -74,7 +75,7 @@ pub(super) async fn watch(
         sender,
         _permit: permit,
     };
-    tokio::spawn(teller.run(past, changes, seen));
+    task::spawn(teller.run(past, changes, seen));
     Ok(receiver)
 }
 

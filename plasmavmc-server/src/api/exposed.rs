@@ -27,6 +27,7 @@ use tonic::Status;
 use super::Member;
 use super::connect::{self, PIECE_BYTES, QUEUE, TAKEN_WITHIN};
 use crate::shares::{Share, Stock};
+use crate::task;
 
 /// The most connections to one port. One client gets at most half of them.
 const CONNECTIONS: usize = 1000;
@@ -60,7 +61,7 @@ pub fn keep_open(place: Arc<Member>, listen: Listen, warnings: watch::Sender<Vec
         open: BTreeMap::new(),
         warnings,
     };
-    tokio::spawn(async move {
+    task::spawn(async move {
         tokio::select! {
             () = stop.cancelled() => {}
             () = ports.keep() => {}
@@ -108,7 +109,7 @@ impl Ports {
             match self.bind(*number).await {
                 Ok(listener) => {
                     let mut task = JoinSet::new();
-                    task.spawn(accept(Arc::clone(&self.place), listener, *target));
+                    task.spawn(task::boxed(accept(Arc::clone(&self.place), listener, *target)));
                     self.open.insert(*number, Port { target: *target, task });
                 }
                 Err(error) => {
@@ -149,7 +150,7 @@ async fn accept(place: Arc<Member>, listener: TcpListener, target: Target) {
             Ok((client, address)) => {
                 // A client that has too many connections sees that this one ends.
                 if let Some(permit) = stock.take(Some(address)) {
-                    connections.spawn(serve(Arc::clone(&place), permit, target, client));
+                    connections.spawn(task::boxed(serve(Arc::clone(&place), permit, target, client)));
                 }
             }
             Err(error) => {

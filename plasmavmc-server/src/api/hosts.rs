@@ -227,7 +227,7 @@ impl Known {
 async fn change(
     backend: &Backend,
     host: &str,
-    next: impl Fn(&Known) -> Result<HostRecord, ApiError>,
+    next: impl Fn(&Known) -> Result<HostRecord, ApiError> + Send + Sync,
 ) -> Result<api::Host, ApiError> {
     backend
         .change(|view| {

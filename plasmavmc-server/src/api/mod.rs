@@ -50,6 +50,8 @@ mod users;
 pub(crate) mod vms;
 mod volumes;
 
+use std::fmt;
+use std::ops::Deref;
 use std::sync::Arc;
 
 use chainfire::node::Node;
@@ -70,8 +72,33 @@ pub use error::{ApiError, BrowserError, ClusterError, DOMAIN, TokenError};
 pub use networks::free_private;
 
 /// This server as a member of a cluster.
+///
+/// Its parts are behind a trait object. Otherwise the compiler walks through all of their types to prove that they are
+/// `Sync`, for a second at each call of the API, and that was half of the time that it takes to check this crate.
+pub struct Member(Box<dyn Deref<Target = MemberParts> + Send + Sync>);
+
+impl From<MemberParts> for Member {
+    fn from(parts: MemberParts) -> Self {
+        Self(Box::new(Box::new(parts)))
+    }
+}
+
+impl Deref for Member {
+    type Target = MemberParts;
+
+    fn deref(&self) -> &MemberParts {
+        &self.0
+    }
+}
+
+impl fmt::Debug for Member {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.deref().fmt(f)
+    }
+}
+
 #[derive(Debug)]
-pub struct Member {
+pub struct MemberParts {
     pub backend: Backend,
     pub node: Node,
     pub consoles: ConsoleHub,

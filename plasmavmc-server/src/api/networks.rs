@@ -56,7 +56,7 @@ fn shown(view: &ClusterView, network: &Network) -> api::Network {
 async fn change(
     backend: &Backend,
     name: &ShortName,
-    decide: impl Fn(&ClusterView, Option<&Stored<Network>>) -> Result<Option<Transaction>, ApiError>,
+    decide: impl Fn(&ClusterView, Option<&Stored<Network>>) -> Result<Option<Transaction>, ApiError> + Send + Sync,
 ) -> Result<(), ApiError> {
     backend
         .change(|view| {

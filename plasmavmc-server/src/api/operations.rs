@@ -23,6 +23,7 @@ use super::{Api, show};
 use crate::clock::wall_ms;
 use crate::failpoint;
 use crate::store::{Key, Transaction};
+use crate::task;
 
 const PAGE: u32 = 500;
 /// How many changes of one operation a slow client may lag behind.
@@ -193,7 +194,7 @@ pub(super) async fn watch(backend: Backend, id: &str) -> Result<mpsc::Receiver<O
     backend.catch_up().await?;
     let first = find(&backend, id)?;
     let (sender, receiver) = mpsc::channel(QUEUE);
-    tokio::spawn(async move {
+    task::spawn(async move {
         let _permit = permit;
         tokio::select! {
             () = sender.closed() => {}

@@ -63,7 +63,7 @@ impl Api {
         call: impl FnOnce(peers::Server) -> F,
     ) -> Result<Response<HostPackage>, Status>
     where
-        F: Future<Output = Result<Response<HostPackage>, Status>>,
+        F: Future<Output = Result<Response<HostPackage>, Status>> + Send,
     {
         let place = self.place()?;
         // The upgrade restarts this server too, and for a moment after that its cache is empty.

@@ -34,6 +34,7 @@ use super::records::{self, Refreshed};
 use crate::api::{ApiError, ClusterError, Member, Membership, MembershipWatch};
 use crate::chain::chain;
 use crate::config::Beginning;
+use crate::task;
 
 /// How long a member may take to admit this host.
 const ADMIT_WITHIN: Duration = Duration::from_secs(10);
@@ -134,7 +135,7 @@ impl Enrolment {
         let this = Arc::clone(self);
         let stop = place.backend.stop.clone();
         // Without a quorum nothing can be written yet, but this server is already useful.
-        tokio::spawn(async move {
+        task::spawn(async move {
             tokio::select! {
                 () = stop.cancelled() => {}
                 () = this.refresh_record(&place, &addresses, leadership) => {}
@@ -147,7 +148,7 @@ impl Enrolment {
     pub async fn found(self: &Arc<Self>) -> Result<Arc<Member>, ApiError> {
         let this = Arc::clone(self);
         // A task of its own, so that it continues if the caller disconnects.
-        let founding = tokio::spawn(async move { this.found_now().await });
+        let founding = task::spawn(async move { this.found_now().await });
         founding.await.map_err(|error| ApiError::Internal(error.to_string()))?
     }
 
@@ -210,7 +211,7 @@ impl Enrolment {
     /// Joins the cluster that this invitation leads to.
     pub async fn join(self: &Arc<Self>, invitation: Invitation) -> Result<Arc<Member>, ApiError> {
         let this = Arc::clone(self);
-        let joining = tokio::spawn(async move { this.join_now(&invitation).await });
+        let joining = task::spawn(async move { this.join_now(&invitation).await });
         joining.await.map_err(|error| ApiError::Internal(error.to_string()))?
     }
 

@@ -7,10 +7,12 @@ use chainfire::node::{Node, Phase};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::task;
+
 /// Follows the member until `stop`, then reports that it does not lead.
 pub fn follow(node: Node, stop: CancellationToken) -> watch::Receiver<bool> {
     let (leads, leadership) = watch::channel(false);
-    tokio::spawn(async move {
+    task::spawn(async move {
         let tell = |state: Option<State>| note(&leads, state.is_some_and(|state| state.leads));
         stop.run_until_cancelled(each_state(&node, tell)).await;
         leads.send_replace(false);
@@ -21,7 +23,7 @@ pub fn follow(node: Node, stop: CancellationToken) -> watch::Receiver<bool> {
 /// How many members vote, as far as this one knows, until `stop`. 0 while it does not know.
 pub fn voters(node: Node, stop: CancellationToken) -> watch::Receiver<usize> {
     let (count, voters) = watch::channel(0);
-    tokio::spawn(async move {
+    task::spawn(async move {
         // The last known number stays while the member restarts.
         let tell = |state: Option<State>| {
             if let Some(state) = state.filter(|state| state.voters > 0) {

@@ -38,12 +38,13 @@ use super::presence::Presence;
 use super::reach::Peers;
 use super::{leadership, rotate};
 use crate::alerts::Alerter;
-use crate::api::{ApiError, Backend, Member, NodeService, environments, exposed, points};
+use crate::api::{ApiError, Backend, Member, MemberParts, NodeService, environments, exposed, points};
 use crate::config::{Config, PoolKind};
 use crate::control::{Controller, Others};
 use crate::host_agent::{AgentConfig, AgentParts, CapacityRule, HostAgent, Pool};
 use crate::package::Packages;
 use crate::store::{Cache, CommitLatency, KeepsNewer, TimedKv};
+use crate::task;
 
 /// The most connections of other servers. Each server has a few, and one for every connection to a guest that it
 /// forwards: the API limits those to fewer than this, so that there is always room for the store.
@@ -143,7 +144,9 @@ impl Starter {
     pub async fn join(&self, start: Start, presence: Presence) -> Result<Joined, MemberError> {
         // Bound before the member starts: others may call as soon as it belongs to the cluster.
         let address = self.config.server.cluster_listen.to_string();
-        let bound = self.raft.spawn(async move { transport::bind(&address).await });
+        let bound = self
+            .raft
+            .spawn(task::boxed(async move { transport::bind(&address).await }));
         let listener = bound.await.map_err(|_| MemberError::Died)??.into_inner();
         let options = NodeOptions {
             directory: self.config.directories.chainfire.clone(),
@@ -197,7 +200,7 @@ impl Starter {
         environments::keep_tidy(&backend);
         let Presence { keys, tls, clients, .. } = joined.presence;
         let (members, accepted) = watch::channel(Some(Arc::clone(&tls.members)));
-        let place = Arc::new(Member {
+        let place = Arc::new(Member::from(MemberParts {
             backend,
             node: joined.node.clone(),
             images: agent.as_ref().map(HostAgent::images),
@@ -211,8 +214,8 @@ impl Starter {
             commits: joined.commits,
             keys,
             tls,
-        });
-        let rekeying = tokio::spawn(rotate::follow(Arc::clone(&place), [members, clients]));
+        }));
+        let rekeying = task::spawn(rotate::follow(Arc::clone(&place), [members, clients]));
         let alerter = Alerter {
             host: place.backend.host,
             kv: Arc::clone(&place.backend.kv),
@@ -220,10 +223,10 @@ impl Starter {
             leadership: joined.leadership.clone(),
             tls: Arc::clone(&place.tls.connects),
         };
-        tokio::spawn(stop_controller.clone().run_until_cancelled_owned(alerter.run()));
+        task::spawn(stop_controller.clone().run_until_cancelled_owned(alerter.run()));
         let exposing = agent.as_ref().map(|agent| {
             let listen = self.config.server.listen.clone();
-            tokio::spawn(points::keep_working(Arc::clone(&place)));
+            task::spawn(points::keep_working(Arc::clone(&place)));
             exposed::keep_open(Arc::clone(&place), listen, agent.port_warnings())
         });
         let (routes, accepts) = (cluster_port(&place), Accepts::Tls(accepted));
@@ -236,7 +239,7 @@ impl Starter {
             rekeying,
             controller,
             node: joined.node,
-            port: self.raft.spawn(serving),
+            port: self.raft.spawn(task::boxed(serving)),
             stop_controller,
             stop_cache,
             stop_port: joined.stop,

@@ -24,6 +24,7 @@ use crate::api::show::Showing;
 use crate::api::vms::service::hide_user_data;
 use crate::api::{ApiError, Backend, Member, hosts, operations, telemetry};
 use crate::store::{Changes, Key};
+use crate::task;
 
 /// What changes with time alone is shown this late.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -83,7 +84,7 @@ impl Overviews {
         }
         let (sender, snapshots) = watch::channel(Snapshot::default());
         all.push((backend.scope.clone(), sender.clone()));
-        tokio::spawn(self.clone().publish(place, backend, sender));
+        task::spawn(self.clone().publish(place, backend, sender));
         snapshots
     }
 

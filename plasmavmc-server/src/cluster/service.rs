@@ -23,6 +23,7 @@ use super::overview::Overviews;
 use super::{admit, remove, rotate, ssh_keys, status, timings, tokens};
 use crate::api::caller::{Caller, OnlyRead, scope_of};
 use crate::api::{ApiError, Member, MembershipWatch, member_of};
+use crate::task;
 
 /// The service. Clones share everything.
 #[derive(Debug, Clone)]
@@ -120,7 +121,7 @@ impl Calls for ClusterService {
     ) -> Result<Response<RotateAuthorityResponse>, Status> {
         let place = self.place()?;
         // A task of its own, so that it continues if the caller disconnects.
-        let rotating = tokio::spawn(async move { rotate::rotate(&place).await });
+        let rotating = task::spawn(async move { rotate::rotate(&place).await });
         let authority = rotating
             .await
             .map_err(|error| ApiError::Internal(error.to_string()))??;

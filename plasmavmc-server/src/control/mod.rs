@@ -35,6 +35,7 @@ pub use uptimes::OtherMembers;
 
 use crate::clock::{millis, wall_ms};
 use crate::store::{Cache, Key, row};
+use crate::task;
 use housekeeping::Housekeeping;
 
 /// Changes within this time are handled together.
@@ -83,7 +84,7 @@ impl Controller {
             leadership,
             uptimes: known,
         };
-        let task = tokio::spawn(async move {
+        let task = task::spawn(async move {
             let both = async { tokio::join!(lead.run(), asking.run()) };
             stop.run_until_cancelled(both).await;
         });

@@ -21,6 +21,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use crate::task;
+
 /// Timeout for guests that do not read their console.
 const TYPE_WITHIN: Duration = Duration::from_secs(5);
 const SAMPLE_EVERY: Duration = Duration::from_secs(5);
@@ -110,7 +112,7 @@ impl ConsoleHub {
     /// Consoles with a task that notes what each QEMU uses, until `stop`.
     pub(super) fn sampling(stop: CancellationToken) -> Self {
         let hub = Self::default();
-        tokio::spawn(hub.clone().sample(stop));
+        task::spawn(hub.clone().sample(stop));
         hub
     }
 

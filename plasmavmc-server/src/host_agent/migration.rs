@@ -35,6 +35,7 @@ use crate::chain::chain;
 use crate::clock::boottime_ms;
 use crate::peers;
 use crate::store::Cache;
+use crate::task;
 
 const ANSWERS_WITHIN: Duration = Duration::from_secs(10);
 /// The most bytes in one message.
@@ -65,7 +66,7 @@ pub struct Link {
 impl Link {
     async fn ask<T, F>(&self, side: MigrationSide, call: impl FnOnce(peers::Server) -> F) -> Result<T, MigrationError>
     where
-        F: Future<Output = Result<Response<T>, Status>>,
+        F: Future<Output = Result<Response<T>, Status>> + Send,
     {
         let address = self.cache.read(|view| {
             let (.., address) = peers::hosts(view).find(|(host, ..)| *host == side.placement.host)?;
@@ -107,7 +108,7 @@ impl Link {
         let call = |mut server: peers::Server| async move { server.receive_memory(pieces).await };
         let answers = self.ask(self.migration.to, call).await?;
         let link = self.clone();
-        let _relay = AbortOnDropHandle::new(tokio::spawn(async move {
+        let _relay = AbortOnDropHandle::new(task::spawn(async move {
             let _closer = closer;
             tokio::select! {
                 () = pour(answers, writer) => {}
@@ -216,7 +217,7 @@ pub async fn receive(
     let machine = machine_of(machines, &first.vm, &first.attempt)?;
     let (socket, reader, writer, closer) = socket_pair()?;
     machine.receive(socket).await.map_err(|error| refused(&error))?;
-    let relay = AbortOnDropHandle::new(tokio::spawn(async move {
+    let relay = AbortOnDropHandle::new(task::spawn(async move {
         let _closer = closer;
         pour(pieces, writer).await;
     }));

@@ -82,6 +82,7 @@ pub use installer::Installer;
 pub use pools::Pool;
 
 use crate::store::Cache;
+use crate::task;
 use claims::Claimant;
 use disks::Disks;
 use facts::Inventory;
@@ -251,10 +252,10 @@ impl HostAgent {
         let volumes = PoolVolumes::new(&provisioner, vms.teller());
         let tasks = vec![
             networking,
-            tokio::spawn(link.run()),
-            tokio::spawn(heartbeats.run()),
-            tokio::spawn(inventory.keep(load, stop.clone())),
-            tokio::spawn(vms.run(told)),
+            task::spawn(link.run()),
+            task::spawn(heartbeats.run()),
+            task::spawn(inventory.keep(load, stop.clone())),
+            task::spawn(vms.run(told)),
         ];
         unfinished.disarm();
         Ok(Self {
@@ -333,7 +334,7 @@ fn start_disks(parts: &AgentParts, provisioner: &Arc<Provisioner>, stop: &Cancel
         tls: Arc::clone(&parts.tls),
     };
     // It may end at any step, as the process may.
-    tokio::spawn(stop.clone().run_until_cancelled_owned(disks.clone().keep_tidy()));
+    task::spawn(stop.clone().run_until_cancelled_owned(disks.clone().keep_tidy()));
     (disks, machines)
 }
 

@@ -31,6 +31,7 @@ use super::facts;
 use crate::chain::chain;
 use crate::peers;
 use crate::store::Cache;
+use crate::task;
 
 /// Making links and loading rules takes a fraction of a second.
 const READY_WITHIN: Duration = Duration::from_secs(10);
@@ -98,7 +99,7 @@ impl Networks {
             addresses: Addresses::default(),
             running: running_seen,
         };
-        let task = tokio::spawn(async move {
+        let task = task::spawn(async move {
             tokio::select! {
                 () = stop.cancelled() => {}
                 () = keeper.keep() => {}

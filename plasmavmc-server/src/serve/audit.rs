@@ -28,6 +28,7 @@ use crate::api::one_line::one_line;
 use crate::api::{MembershipWatch, member_of};
 use crate::clock::wall_ms;
 use crate::store::{AuditRecord, CallOutcome, DecisionId, Entry, Transaction, commit};
+use crate::task;
 
 /// Notes that wait for the store. More are only in the journal.
 const QUEUE: usize = 1000;
@@ -53,7 +54,7 @@ impl Audit {
     /// Starts the task that writes. It ends when all clones are gone.
     pub fn start(membership: MembershipWatch) -> Self {
         let (notes, queue) = mpsc::channel(QUEUE);
-        tokio::spawn(write(membership, queue));
+        task::spawn(write(membership, queue));
         Self { notes }
     }
 

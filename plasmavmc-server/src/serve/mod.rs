@@ -43,6 +43,7 @@ pub use ground::{GroundError, prepare as claim_directory};
 use crate::api::{ApiError, member_of};
 use crate::cluster::{ClusterService, Enrolment, HostIdentity, IdentityError, MemberError, Starter, identity};
 use crate::config::{Beginning, Config};
+use crate::task;
 use names::Names;
 use ports::ClientPort;
 
@@ -116,7 +117,7 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeErr
         store_metrics,
         stop: streams.clone(),
     };
-    let clients = tokio::spawn(serve_connections(
+    let clients = task::spawn(serve_connections(
         listener.into_inner(),
         enrolment.accepts(),
         port.router()?,

@@ -42,6 +42,7 @@ use super::{page, sockets};
 use crate::api::{Api, MembershipWatch, member_of};
 use crate::cluster::ClusterService;
 use crate::shares::Stock;
+use crate::task;
 
 /// The largest request about one object.
 const LARGEST_REQUEST: usize = 1 << 20;
@@ -107,7 +108,7 @@ impl ClientPort {
         };
         let service = Arc::new(Api::new(calls.membership.clone()));
         let (health, health_service) = tonic_health::server::health_reporter();
-        tokio::spawn(report_health(health, calls.membership.clone(), stop.clone()));
+        task::spawn(report_health(health, calls.membership.clone(), stop.clone()));
         let kv = Arc::new(MemberKv {
             membership: calls.membership.clone(),
         });

@@ -14,6 +14,7 @@
 use std::time::Duration;
 
 use chainfire::kv::{self, Compare, Kv, KvError, Op, Relation, Revision, Txn};
+use futures::future::BoxFuture;
 use plasmavmc_core::stored::{DecisionId, Entry, Key};
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_types::HeartbeatSequence;
@@ -44,8 +45,9 @@ pub fn row(key: &Key) -> kv::Key {
     kv::Key::from(key.to_string())
 }
 
-pub async fn commit(kv: &dyn Kv, transaction: Transaction) -> Result<Committed, WriteError> {
-    commit_within(kv, transaction, COMMIT_WITHIN).await
+/// The future is boxed, so that the futures of its many callers do not contain it.
+pub fn commit(kv: &dyn Kv, transaction: Transaction) -> BoxFuture<'_, Result<Committed, WriteError>> {
+    Box::pin(commit_within(kv, transaction, COMMIT_WITHIN))
 }
 
 /// Commits, or reports after `within` that the outcome is unknown.

@@ -40,6 +40,7 @@ use crate::api::error::ApiError;
 use crate::clock::wall_ms;
 use crate::host_agent::images::PullError;
 use crate::store::{Key, Transaction};
+use crate::task;
 
 /// The most environments that one server works on.
 const AT_ONCE: usize = 32;
@@ -94,7 +95,7 @@ impl Applying {
 pub fn keep_tidy(backend: &Backend) {
     let tasks = backend.applying.tasks.clone();
     let backend = backend.clone();
-    tasks.spawn(async move {
+    tasks.spawn(task::boxed(async move {
         let why = "its server stopped during it, or lost contact at its end: apply it again, and it goes on";
         let state = OperationState::Failed(Code::Aborted.error("HOST_LOST", why));
         let mut every = interval(TIDY_EVERY);
@@ -110,7 +111,7 @@ pub fn keep_tidy(backend: &Backend) {
                 }
             }
         }
-    });
+    }));
 }
 
 fn left(backend: &Backend) -> Vec<(OperationId, ShortName)> {
@@ -174,10 +175,10 @@ pub async fn apply(
     };
     let output = run.progress.follow(first, permit);
     let tasks = run.backend.applying.tasks.clone();
-    tasks.spawn(async move {
+    tasks.spawn(task::boxed(async move {
         let _turn = turn;
         run.finish().await;
-    });
+    }));
     Ok(output)
 }
 

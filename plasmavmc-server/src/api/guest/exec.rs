@@ -16,6 +16,7 @@ use crate::api::Member;
 use crate::api::connect::{PIECE_BYTES, QUEUE, TAKEN_WITHIN, no_connection};
 use crate::api::error::ApiError;
 use crate::shares::Share;
+use crate::task;
 
 const USUAL_S: u32 = 60;
 const LONGEST_S: u32 = 24 * 3600;
@@ -41,7 +42,7 @@ pub async fn exec(
     };
     let stop = place.backend.stop.clone();
     let (sender, output) = mpsc::channel(QUEUE);
-    tokio::spawn(async move {
+    task::spawn(async move {
         let _permit = permit;
         let name = machine.state().borrow().spec.name.to_string();
         // Also for a client that has gone: the agent keeps the output until somebody takes it.

@@ -20,6 +20,7 @@ use crate::api::Member;
 use crate::api::connect::{QUEUE, TAKEN_WITHIN};
 use crate::api::error::ApiError;
 use crate::shares::Share;
+use crate::task;
 
 /// The agent copies some megabytes per second, so larger files would take hours.
 const MOST_BYTES: u64 = 4 << 30;
@@ -76,7 +77,7 @@ pub async fn read(
     check_size(&path, found.bytes)?;
     let (sender, output) = mpsc::channel(QUEUE);
     let stop = place.backend.stop.clone();
-    tokio::spawn(async move {
+    task::spawn(async move {
         let _permit = permit;
         let sent = tokio::select! {
             () = stop.cancelled() => Err(ApiError::Stopping),
@@ -144,7 +145,7 @@ pub async fn write(
     answers(&machine).await?;
     let stop = place.backend.stop.clone();
     // In a task of its own, which cleans up in the guest even if the client has gone.
-    let writing = tokio::spawn(async move {
+    let writing = task::spawn(async move {
         let _permit = permit;
         receive(&machine, first, input, &stop).await
     });

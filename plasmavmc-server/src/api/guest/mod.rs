@@ -33,6 +33,7 @@ use super::{Api, Member};
 use crate::chain::chain;
 use crate::clock::{millis, wall_ms};
 use crate::peers::ask;
+use crate::task;
 
 pub use describe::describe;
 pub use exec::exec;
@@ -112,7 +113,7 @@ pub async fn repair(place: &Member, request: RepairGuestRequest) -> Result<Repai
     if health.is_answer() {
         // It goes on if the client leaves, so that a program that does not report is taken back.
         let (installer, machine) = (place.installer.clone(), machine.clone());
-        match tokio::spawn(async move { installer.ensure(vm, &machine).await }).await {
+        match task::spawn(async move { installer.ensure(vm, &machine).await }).await {
             Ok(Ok(Installed::Skipped(why))) => why.clone_into(&mut not_installed),
             Ok(Ok(installed)) => repaired.extend(installed.sentence().map(str::to_owned)),
             Ok(Err(error)) => not_installed = chain(&error),
@@ -175,7 +176,7 @@ async fn forward<T, F>(
     call: impl FnOnce(NodeClient<Channel>) -> F,
 ) -> Result<T, Status>
 where
-    F: Future<Output = Result<Response<T>, Status>>,
+    F: Future<Output = Result<Response<T>, Status>> + Send,
 {
     let unreachable = |why: &str| ApiError::HostUnreachable {
         host: owner.name.clone(),

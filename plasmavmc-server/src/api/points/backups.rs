@@ -224,7 +224,7 @@ impl Api {
     /// Changes targets or plans, and returns all of them.
     async fn change_backups(
         &self,
-        decide: impl Fn(&ClusterView) -> Result<Transaction, ApiError>,
+        decide: impl Fn(&ClusterView) -> Result<Transaction, ApiError> + Send + Sync,
     ) -> Result<Response<BackupSettings>, Status> {
         let backend = &self.place()?.backend;
         backend.change(|view| decide(view).map(Some)).await?;

@@ -31,6 +31,7 @@ use crate::api::vms::act::{Order, act};
 use crate::api::{ApiError, Backend, Member, show};
 use crate::clock::wall_ms;
 use crate::store::{Entry, Key, Transaction};
+use crate::task;
 
 /// How often progress is written down, and plans are looked at.
 const TICK: Duration = Duration::from_secs(1);
@@ -102,7 +103,7 @@ pub fn store(view: &ClusterView, id: OperationId, task: Task, host: HostId) -> R
 pub async fn begin(
     backend: &Backend,
     asked: &Asked,
-    choose: impl Fn(&ClusterView) -> Result<(Task, HostId), ApiError>,
+    choose: impl Fn(&ClusterView) -> Result<(Task, HostId), ApiError> + Send + Sync,
 ) -> Result<api::Operation, ApiError> {
     backend.catch_up().await?;
     let id = match asked.answered(backend)? {
@@ -131,7 +132,7 @@ pub async fn begin(
 pub async fn begin_for(
     backend: &Backend,
     (asked, vm): (&Asked, &str),
-    work: impl Fn(&ClusterView) -> Result<DiskWork, ApiError>,
+    work: impl Fn(&ClusterView) -> Result<DiskWork, ApiError> + Send + Sync,
 ) -> Result<api::Operation, ApiError> {
     begin(backend, asked, |view| {
         Ok((task_of(view, backend.find_vm(view, vm)?, work(view)?)?, backend.host))
@@ -192,7 +193,7 @@ pub async fn keep_working(place: Arc<Member>) {
         };
         while let Ok((running, task)) = backend.wait_for(take).await {
             let work = async move { drop(running.run(carry_out(&running, &task)).await) };
-            tokio::spawn(backend.stop.clone().run_until_cancelled_owned(work));
+            task::spawn(backend.stop.clone().run_until_cancelled_owned(work));
         }
     };
     tokio::select! {
@@ -324,12 +325,18 @@ impl Running {
     }
 
     /// Commits what `decide` says, unless the job has ended. So a host that was given up changes nothing later.
-    pub async fn commit(&self, decide: impl Fn(&ClusterView) -> Result<Transaction, ApiError>) -> Result<(), ApiError> {
+    pub async fn commit(
+        &self,
+        decide: impl Fn(&ClusterView) -> Result<Transaction, ApiError> + Send + Sync,
+    ) -> Result<(), ApiError> {
         commit_for(self.backend(), self.id, decide).await
     }
 
     /// Changes the job, if it is still open and `change` says so.
-    async fn note(&self, change: impl Fn(&ClusterView, &mut Job) -> Option<Transaction>) -> Result<(), ApiError> {
+    async fn note(
+        &self,
+        change: impl Fn(&ClusterView, &mut Job) -> Option<Transaction> + Send + Sync,
+    ) -> Result<(), ApiError> {
         let decide = |view: &ClusterView| {
             let Some(stored) = view.jobs.get(&self.id).filter(|job| !job.value.is_ended()) else {
                 return Ok(None);
@@ -434,7 +441,7 @@ impl Running {
 pub async fn commit_for(
     backend: &Backend,
     job: OperationId,
-    decide: impl Fn(&ClusterView) -> Result<Transaction, ApiError>,
+    decide: impl Fn(&ClusterView) -> Result<Transaction, ApiError> + Send + Sync,
 ) -> Result<(), ApiError> {
     let guarded = |view: &ClusterView| {
         let open = view

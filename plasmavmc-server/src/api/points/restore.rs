@@ -26,6 +26,7 @@ use crate::api::requests::Asked;
 use crate::api::{ApiError, Backend, find_host};
 use crate::clock::wall_ms;
 use crate::host_agent::disks::{DisksError, Staging};
+use crate::task;
 
 /// From a forced stop until the copies of the disks say that nothing runs.
 const OFF_WITHIN: Duration = Duration::from_secs(60);
@@ -197,7 +198,7 @@ pub async fn replace_disks(
     let (place, id) = (Arc::clone(&job.place), job.id);
     // The VM must not stay off, and a job that has replaced the disks must not count as cancelled.
     job.finish_anyway();
-    let replaces = tokio::spawn(async move {
+    let replaces = task::spawn(async move {
         let (backend, disks) = (&place.backend, disks_of(&place)?);
         let decide =
             |view: &ClusterView| Ok::<_, ApiError>(disks.at_home(view, vm)?.replace(id, snapshots(view)?, wall_ms()));
@@ -251,7 +252,7 @@ pub async fn start_again(backend: &Backend, vm: VmId, job: OperationId) -> Resul
 pub async fn create(
     job: &Running,
     start: bool,
-    record: impl Fn(&ClusterView) -> Result<VmRecord, ApiError>,
+    record: impl Fn(&ClusterView) -> Result<VmRecord, ApiError> + Send + Sync,
 ) -> Result<(), ApiError> {
     let (backend, vm) = (job.backend(), job.backend().cache.read(&record)?.id());
     job.commit(|view| Ok(restored::create(view, record(view)?, backend.host, job.id)?))

@@ -30,6 +30,7 @@ use crate::api::vms::planned::Planner;
 use crate::api::{Api, ApiError, Backend, Member, find_host};
 use crate::host_agent::disks::{DisksError, UEFI_VARS};
 use crate::peers;
+use crate::task;
 
 /// A client may wait for another system to shut a VM down.
 const SILENT: Duration = Duration::from_secs(1800);
@@ -92,7 +93,7 @@ fn id_in(first: &ImportVmRequest) -> Result<VmId, ApiError> {
 /// Stores a job that a stream of this process carries out.
 async fn begin(
     place: &Arc<Member>,
-    task: impl Fn(&ClusterView) -> Result<Task, ApiError>,
+    task: impl Fn(&ClusterView) -> Result<Task, ApiError> + Send + Sync,
 ) -> Result<Running, ApiError> {
     let (backend, id) = (&place.backend, jobs::new_id());
     let running = Running::enter(place, id).ok_or_else(|| ApiError::Internal("the id of a job is taken".to_owned()))?;
@@ -116,7 +117,7 @@ pub async fn import_here(
         Ok(Task::Disks { vm, name, work })
     };
     let (job, (answers, answered)) = (begin(place, task).await?, mpsc::channel(1));
-    tokio::spawn(place.backend.stop.clone().run_until_cancelled_owned(async move {
+    task::spawn(place.backend.stop.clone().run_until_cancelled_owned(async move {
         let ended = job.run(receive(&job, (vm, voters), (first, input), &answers)).await;
         let last = ended.and_then(|()| confirmation(&job));
         let _ = timeout(SILENT, answers.send(last.map_err(Status::from))).await;
@@ -182,7 +183,7 @@ pub async fn export_here(place: &Arc<Member>, request: &ExportVmRequest) -> Resu
         jobs::task_of(view, vm, DiskWork::Export)
     });
     let (job, (answers, answered)) = (job.await?, mpsc::channel(4));
-    tokio::spawn(place.backend.stop.clone().run_until_cancelled_owned(async move {
+    task::spawn(place.backend.stop.clone().run_until_cancelled_owned(async move {
         let last = job.run(send(&job, vm, &answers)).await.map(|()| ExportVmResponse {
             is_complete: true,
             ..ExportVmResponse::default()
@@ -240,7 +241,7 @@ impl Api {
         call: impl FnOnce(peers::Server) -> F,
     ) -> Result<Response<Output<T>>, Status>
     where
-        F: Future<Output = Result<Response<Streaming<T>>, Status>>,
+        F: Future<Output = Result<Response<Streaming<T>>, Status>> + Send,
     {
         let place = self.place()?;
         let address = place

@@ -24,6 +24,7 @@ use crate::api::seen::SeenVms;
 use crate::api::show::Showing;
 use crate::shares::Share;
 use crate::store::{Change, Changes, ChangesError, Entry, Key};
+use crate::task;
 
 /// The most VMs in one message.
 const MESSAGE_VMS: usize = 200;
@@ -78,7 +79,7 @@ pub async fn watch(backend: Backend, request: api::WatchVmsRequest) -> Result<mp
         _permit: permit,
     };
     let past = past.map(|(_, touched)| touched);
-    tokio::spawn(watcher.run(seen, past, changes));
+    task::spawn(watcher.run(seen, past, changes));
     Ok(receiver)
 }
 

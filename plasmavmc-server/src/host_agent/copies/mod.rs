@@ -50,6 +50,7 @@ use super::identity::PoolError;
 use super::prepare::{Provisioner, Start, StartError};
 use crate::chain::chain;
 use crate::store::{Cache, CacheError, WriteError, commit};
+use crate::task;
 
 /// How many requests may wait for a keeper, and how many answers for the host that has asked.
 const QUEUE: usize = 8;
@@ -205,7 +206,7 @@ impl Keepers {
 
     fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.tasks
-            .spawn(self.parts.stop.clone().run_until_cancelled_owned(work));
+            .spawn(task::boxed(self.parts.stop.clone().run_until_cancelled_owned(work)));
     }
 
     /// Waits for the tasks, which end with the host agent. The programs of replicas keep running.

@@ -23,6 +23,7 @@ use super::fill::{Fill, Lacks, name_of};
 use super::{KeeperError, Parts, Shared};
 use crate::chain::chain;
 use crate::clock::boottime_ms;
+use crate::task;
 
 /// A replica is lost when it has been silent for so many heartbeats.
 const SILENT_HEARTBEATS: u64 = 2;
@@ -46,7 +47,7 @@ impl<T: Send + Sync + 'static> Awaited<T> {
     fn spawn(shared: &Arc<Shared>, work: impl Future<Output = T> + Send + 'static) -> Self {
         let outcome = Arc::new(OnceLock::new());
         let (theirs, shared) = (Arc::clone(&outcome), Arc::clone(shared));
-        let task = tokio::spawn(async move {
+        let task = task::spawn(async move {
             // Nobody else sets it.
             let _ = theirs.set(work.await);
             shared.wake.notify_one();

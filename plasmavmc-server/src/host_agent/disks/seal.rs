@@ -23,6 +23,7 @@ use super::{Disks, DisksError, Place, own_disks, spec_of, tag_of};
 use crate::clock::wall_ms;
 use crate::host_agent::copies::notes_of;
 use crate::peers;
+use crate::task;
 
 /// The guest stands still for this long at most, waiting for a replica.
 const REPLICA_WITHIN: Duration = Duration::from_secs(3);
@@ -56,7 +57,7 @@ impl Disks {
     pub async fn seal(&self, vm: VmId, job: OperationId, with_replicas: bool) -> Result<Sealed, DisksError> {
         let disks = self.clone();
         // It goes on if the caller gives up.
-        let seals = tokio::spawn(async move { disks.seal_in_turn(vm, job, with_replicas).await });
+        let seals = task::spawn(async move { disks.seal_in_turn(vm, job, with_replicas).await });
         seals.await.map_err(std::io::Error::from)?
     }
 
@@ -258,7 +259,7 @@ impl Disks {
     /// For the VM's host, whose guest stands still.
     pub async fn seal_replica(&self, vm: VmId, job: OperationId) -> Result<(), DisksError> {
         let disks = self.clone();
-        let seals = tokio::spawn(async move {
+        let seals = task::spawn(async move {
             let _turn = disks.provisioner.turns.take(vm).await;
             disks.catch_up().await?;
             let spec = disks.cache().read(|view| {

@@ -23,6 +23,7 @@ use tonic::Status;
 use super::{Disks, DisksError, Place, own_disks, spec_of, tag_of};
 use crate::chain::chain;
 use crate::peers;
+use crate::task;
 
 const PIECE_BYTES: u64 = 512 * 1024;
 const PIECE_WITHIN: Duration = Duration::from_secs(60);
@@ -32,7 +33,7 @@ type Pieces = mpsc::Sender<Result<LayerPiece, Status>>;
 impl Disks {
     pub fn send_layers(&self, vm: VmId) -> mpsc::Receiver<Result<LayerPiece, Status>> {
         let (disks, (pieces, sent)) = (self.clone(), mpsc::channel(4));
-        tokio::spawn(async move {
+        task::spawn(async move {
             let last = disks.send_each(vm, &pieces).await.map(|()| LayerPiece::default());
             let _ = timeout(
                 PIECE_WITHIN,

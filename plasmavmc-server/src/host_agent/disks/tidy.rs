@@ -23,6 +23,7 @@ use super::seal::seal_one;
 use super::{Disks, DisksError, Place, own_disks, spec_of, tag_of};
 use crate::chain::chain;
 use crate::host_agent::turns::Turn;
+use crate::task;
 
 const TICK: Duration = Duration::from_millis(500);
 /// How often the layers of a VM are looked at if nothing has changed in the store.
@@ -65,15 +66,15 @@ impl Disks {
                 .into_iter()
                 .filter(|vm| !self.provisioner.turns.is_taken(*vm) && busy.insert(Some(*vm)))
             {
-                tasks.spawn(self.clone().finish(vm));
+                tasks.spawn(task::boxed(self.clone().finish(vm)));
             }
             if swept.is_none_or(|at| at.elapsed() > SWEEP_EVERY) && busy.insert(None) {
                 let disks = self.clone();
                 swept = Some(Instant::now());
-                tasks.spawn(async move {
+                tasks.spawn(task::boxed(async move {
                     disks.sweep().await;
                     None
-                });
+                }));
             }
         }
     }

@@ -20,6 +20,7 @@ use tonic::{Status, Streaming};
 
 use super::Images;
 use crate::chain::chain;
+use crate::task;
 use crate::{failpoint, peers};
 
 /// A copy over a fast network may be done before anybody has to wait.
@@ -113,14 +114,14 @@ impl Images {
         let (sender, state) = watch::channel(State::default());
         copies.insert(path.to_owned(), state.clone());
         let (images, pool, volume, path) = (self.clone(), pool.clone(), volume.clone(), path.to_owned());
-        self.0.tasks.spawn(async move {
+        self.0.tasks.spawn(task::boxed(async move {
             let outcome = tokio::select! {
                 () = images.0.stop.cancelled() => Err("this server stops".to_owned()),
                 copied = images.copy(&pool, &volume, &path, &sender) => copied,
             };
             images.0.copies.lock().remove(&path);
             sender.send_modify(|state| state.outcome = Some(outcome));
-        });
+        }));
         state
     }
 

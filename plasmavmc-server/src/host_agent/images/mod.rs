@@ -29,6 +29,7 @@ use tokio_util::task::TaskTracker;
 use super::pools::Pools;
 use super::storage::Storage;
 use crate::store::Cache;
+use crate::task;
 
 pub use copy::CopyError;
 pub use pull::{Download, Pull, PullError, Source, drop_image};
@@ -96,8 +97,8 @@ impl Images {
             tasks: tasks.clone(),
             stop: parts.stop,
         }));
-        tasks.spawn(images.clone().keep_clean());
-        tasks.spawn(images.clone().end_left());
+        tasks.spawn(task::boxed(images.clone().keep_clean()));
+        tasks.spawn(task::boxed(images.clone().end_left()));
         images
     }
 

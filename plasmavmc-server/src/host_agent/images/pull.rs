@@ -30,6 +30,7 @@ use crate::failpoint;
 use crate::host_agent::identity::PoolError;
 use crate::host_agent::storage::Silence;
 use crate::store::{DroppedImage, Entry, Key, Transaction, WriteError, commit, row};
+use crate::task;
 
 /// How often the progress is written down.
 const NOTE_EVERY: Duration = Duration::from_secs(1);
@@ -330,14 +331,14 @@ impl Images {
         let committed = failpoint::PULL.around(commit(&*self.0.kv, write)).await?;
         let stored = Stored::new(job.clone(), committed.revision);
         let images = self.clone();
-        self.0.tasks.spawn(async move {
+        self.0.tasks.spawn(task::boxed(async move {
             let _turn = turn;
             tokio::select! {
                 // The next process of this server ends the job.
                 () = images.0.stop.cancelled() => {}
                 () = images.run(stored, pull) => {}
             }
-        });
+        }));
         Ok(job)
     }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use plasmavmc_core::reconcile::{Doing, Here, HereWrite, HostAction, Why};
 use plasmavmc_kvm::machine::{Machine, Phase};
 use plasmavmc_types::{AgentPolicy, AttemptId, VmId};
@@ -21,6 +22,7 @@ use crate::failpoint;
 use crate::host_agent::prepare::Start;
 use crate::host_agent::storage;
 use crate::store::{Key, WriteError, commit};
+use crate::task;
 
 /// Pause before the remains of a failed start are checked again.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
@@ -110,15 +112,19 @@ impl Vms {
 
     /// Starts a task that ends with the host agent, and sends its result to the loop.
     pub(super) fn spawn(&self, work: impl Future<Output = News> + Send + 'static) {
+        self.spawn_boxed(task::boxed(work));
+    }
+
+    fn spawn_boxed(&self, work: BoxFuture<'static, News>) {
         let (news, ending) = (self.news.clone(), self.ending.clone());
-        self.tasks.spawn(async move {
+        self.tasks.spawn(task::boxed(async move {
             let told = tokio::select! {
                 () = ending.cancelled() => return,
                 told = work => told,
             };
             // An error means that the loop has ended, so the result no longer matters.
             let _ = news.send(told).await;
-        });
+        }));
     }
 
     pub(super) fn machine_of(&self, vm: VmId, attempt: AttemptId) -> Option<Machine> {
@@ -362,12 +368,12 @@ impl Vms {
                 }
             }
         };
-        let task = self.tasks.spawn(async move {
+        let task = self.tasks.spawn(task::boxed(async move {
             tokio::select! {
                 () = ending.cancelled() => {}
                 () = watching => {}
             }
-        });
+        }));
         task.abort_handle()
     }
 
@@ -407,13 +413,13 @@ impl Vms {
             // An error means that the loop has ended.
             async move { drop(news.send(News::Agent { vm, attempt, guest }).await) }
         });
-        let task = self.tasks.spawn(async move {
+        let task = self.tasks.spawn(task::boxed(async move {
             tokio::select! {
                 () = ending.cancelled() => {}
                 () = following => {}
                 () = installer.follow(vm, &machine, is_set_up) => {}
             }
-        });
+        }));
         task.abort_handle()
     }
 }

@@ -10,6 +10,7 @@ use plasmavmc_types::{VmId, VmRecord};
 use super::Vms;
 use super::entry::Entry;
 use crate::store::{Change, Key};
+use crate::task;
 
 impl Vms {
     pub(super) fn note_changes(&mut self, batch: &[Change]) {
@@ -23,7 +24,7 @@ impl Vms {
                         let (provisioner, vm) = (Arc::clone(&self.parts.provisioner), *vm);
                         let gives_up_disks = record.gives_up_disks();
                         self.tasks
-                            .spawn(async move { provisioner.forget(vm, gives_up_disks).await });
+                            .spawn(task::boxed(async move { provisioner.forget(vm, gives_up_disks).await }));
                     }
                 }
                 Key::Operation(_) => {

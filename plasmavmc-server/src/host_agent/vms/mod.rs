@@ -52,6 +52,7 @@ use super::prepare::Provisioner;
 use super::room::follow as follow_room;
 use crate::clock::wall_ms;
 use crate::store::{Cache, ChangesError};
+use crate::task;
 use entry::{Entries, fresh_attempt, usage_of};
 pub use work::News;
 
@@ -130,7 +131,11 @@ impl Vms {
         let launches = parts.provisioner.config.launches_at_once();
         let (ending, tasks) = (parts.stop.child_token(), TaskTracker::new());
         let (pools, room) = watch::channel(Pools::new());
-        tasks.spawn(follow_room(Arc::clone(&parts.provisioner), pools, ending.clone()));
+        tasks.spawn(task::boxed(follow_room(
+            Arc::clone(&parts.provisioner),
+            pools,
+            ending.clone(),
+        )));
         let vms = Self {
             entries: Entries::new(),
             dirty: BTreeSet::new(),

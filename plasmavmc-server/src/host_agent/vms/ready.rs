@@ -22,6 +22,7 @@ use super::health::{anew, executes};
 use super::work::News;
 use crate::clock::wall_ms;
 use crate::store::Cache;
+use crate::task;
 
 const TRY_EVERY: Duration = Duration::from_secs(1);
 const CONNECTS_WITHIN: Duration = Duration::from_secs(1);
@@ -91,12 +92,12 @@ impl Vms {
                 // An error means that the loop has ended.
                 async move { drop(news.send(News::Ready { vm, attempt, ready }).await) }
             });
-            let task = self.tasks.spawn(async move {
+            let task = self.tasks.spawn(task::boxed(async move {
                 tokio::select! {
                     () = ending.cancelled() => {}
                     () = following => {}
                 }
-            });
+            }));
             holding.ready.asking = Some((when.clone(), task.abort_handle()));
         }
     }

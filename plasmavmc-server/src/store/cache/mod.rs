@@ -44,6 +44,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::millis;
+use crate::task;
 use replica::Replica;
 
 /// How many batches a reader of changes may fall behind.
@@ -189,7 +190,7 @@ impl Cache {
             revision: revision_tx,
             following: following_tx,
         };
-        tokio::spawn(follower.run(stop));
+        task::spawn(follower.run(stop));
         Self {
             shared,
             revision,
