@@ -6,7 +6,7 @@
 . "$(dirname "$0")/shared.sh"
 
 guest=${GUEST:-$(dirname "$0")/../target/guests/micro}
-[[ -r $guest/kernel ]] || fail "there is no guest in $guest; cargo xtask guest-image micro makes one"
+[[ -r $guest/kernel ]] || fail "there is no guest in $guest; run cargo xtask guest-image micro"
 guest=$(cd "$guest" && pwd)
 
 agent_answers() { [[ $(vm_field "$1" "$2" agent) == responding ]]; }

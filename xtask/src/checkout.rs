@@ -25,6 +25,20 @@ pub enum Profile {
     Release,
 }
 
+impl Profile {
+    pub fn of(release: bool) -> Self {
+        if release { Profile::Release } else { Profile::Dev }
+    }
+
+    /// Cargo's name for it.
+    pub fn name(self) -> &'static str {
+        match self {
+            Profile::Dev => "dev",
+            Profile::Release => "release",
+        }
+    }
+}
+
 impl Checkout {
     /// Finds the checkout around the current directory. This may not be the one that this program was built from,
     /// because checkouts may share a target directory and thus one program. Asks cargo for the target directory,

@@ -6,12 +6,20 @@
 
 #![forbid(unsafe_code)]
 
+mod build;
+mod catalog;
 mod checkout;
 mod deadline;
 mod demo;
+#[cfg(test)]
+mod documented;
 mod guest;
+mod needs;
+mod nextest;
 mod package;
+mod prove;
 mod remote;
+mod root;
 mod setup;
 mod site;
 mod step;
@@ -27,6 +35,7 @@ use anyhow::Result;
 use clap::{Parser, Subcommand};
 
 use crate::checkout::{Checkout, Profile};
+use crate::test::Tier;
 
 #[derive(Parser)]
 #[command(
@@ -36,9 +45,10 @@ use crate::checkout::{Checkout, Profile};
     long_about = "The commands of the PlasmaVMC tree. Every one can be run from a fresh clone: what a command \
                   needs and does not find, it installs first (see `setup`).",
     after_help = "Start here:\n  \
-                  cargo xtask demo           three hosts on this machine, and a VM that outlives its own\n  \
-                  cargo xtask test           everything the CI runs, in the same order\n  \
-                  cargo xtask test --quick   without the tests that start processes and namespaces\n\n\
+                  cargo xtask demo    three hosts on this machine, and a VM that survives the loss of its host\n  \
+                  cargo xtask check   while you work: lints, and the tests that start no cluster\n  \
+                  cargo xtask test    before a push, and in the CI: that, and clusters\n  \
+                  cargo xtask prove   before a release: tortures, simulations, slow tests, benchmarks\n\n\
                   Exit status: 0 done, 1 failed, 2 wrong usage."
 )]
 struct Cli {
@@ -64,18 +74,29 @@ enum Command {
         #[arg(long)]
         store: bool,
     },
-    /// Run everything the CI runs: setup, verify, all tests
+    /// Run `verify`, and all tests that start no cluster
+    Check,
+    /// Run what the CI runs: `check`, and a system test for each promise and each main path
     #[command(
-        long_about = "Runs `setup`, then `verify`, then builds all binaries and runs all tests: with cargo-nextest where \
-                      it is installed (`cargo test` for the documentation examples), else with `cargo test`. The last \
-                      lines are the test runner's own summary.\n\n\
-                      Tests that start processes find the binary under test in CHAINFIRE_BIN, which this command sets."
+        long_about = "Runs `check`, and the system tests that are not in a module `slow`. It installs what is missing, \
+                      and needs root or sudo. The last lines are the summary of the test runner, cargo-nextest, which \
+                      ends tests that hang and never retries one."
     )]
     Test {
-        /// Leave out the package plasmavmc-tests: no namespaces, no processes, seconds instead of minutes
-        #[arg(long)]
-        quick: bool,
+        /// Run only the tests whose names contain one of these, also slow ones, and skip `verify`
+        #[arg(value_name = "NAME")]
+        names: Vec<String>,
     },
+    /// Run tortures, simulations, slow tests and benchmarks, and check their bars; the last line is one JSON object
+    #[command(
+        after_help = "tests/proofs.toml has the command and the bars of each kind. The times are those of two cores.\n\n\
+                      The JSON object has `commit`, `dirty`, `build`, and the counts `passed` and `failed`. The keys of a \
+                      single kind stand beside them; several kinds stand under their names. The exit status is 0 only \
+                      if all bars hold.\n\n\
+                      Examples:\n  cargo xtask prove --quick\n  cargo xtask prove ha disks --record\n  \
+                      cargo xtask prove bench-kv --release"
+    )]
+    Prove(prove::Options),
     /// Check without changing a file: format, clippy, tidy, licences and sources of dependencies, the web page
     Verify,
     /// Format and build the web page, after a change in web/page or of the API
@@ -85,33 +106,29 @@ enum Command {
                       layers     which crate may depend on which (ARCHITECTURE.md)\n  \
                       purity     no I/O, clock, randomness or hash order in plasmavmc-core and plasmavmc-types\n  \
                       sizes      files have 800 lines at most, functions 70\n  \
-                      leftovers  no unfinished marks, debug macros or ignored tests\n\n\
-                      `cargo test -p xtask` runs the same checks.")]
+                      leftovers  no unfinished marks, debug macros or ignored tests")]
     Tidy,
     /// Compare with a peer on this machine; the last line is one JSON object
     #[command(
-        after_help = "Kinds: kv, vm, cluster, failover, move, disk, backup, image, guest, apply, page\n\n\
-                            `cargo xtask bench kv --help` lists the options of a kind."
+        after_help = "`cargo xtask bench help` lists the kinds, and `cargo xtask bench kv --help` the options of one."
     )]
     Bench(Forwarded),
     /// Break things on purpose and check that nothing was lost; the last line is one JSON object
     #[command(
-        after_help = "Kinds: kv, corrupt, follower, adopt, channel, api, failpoints, comeback, ha, crowd, life, debian, \
-                             patch, tls, apply, examples, disks, layers, migrate, drain\n\n\
-                            `cargo xtask torture kv --help` lists the options of a kind."
+        after_help = "`cargo xtask torture help` lists the kinds, and `cargo xtask torture ha --help` the options of one."
     )]
     Torture(Forwarded),
     /// Pack what is installed on a host: a Debian package and a tarball, in target/package
     Package {
-        /// Pack the debug build that is there, for tests
+        /// Pack the build of the tests as it is, in target/debug/package
         #[arg(long)]
         debug: bool,
     },
     /// Install what the other commands need and do not find
     #[command(
         long_about = "Looks for what the other commands need and installs what is missing: Debian packages with apt-get \
-                      (through sudo where you are not root), rustfmt and clippy with rustup, cargo-deny into \
-                      target/tools. Where it may not install, it names what to install and exits 1."
+                      (through sudo where you are not root), rustfmt and clippy with rustup, cargo-deny and \
+                      cargo-nextest into target/tools. Where it may not install, it names what to install and exits 1."
     )]
     Setup {
         /// Also fetch the peers that `bench` compares with (unpacked into target/tools, never installed)
@@ -121,7 +138,7 @@ enum Command {
     /// Play clusters in virtual time; the last line is one JSON object
     #[command(
         after_help = "Examples:\n  cargo xtask sim --seeds 20000\n  cargo xtask sim --seed 7 --trace\n  \
-                            cargo xtask sim --seeds 20000 --break no-guard\n  cargo xtask sim breaks\n  cargo xtask sim plan"
+                            cargo xtask sim --seeds 20000 --break no-guard\n  cargo xtask sim breaks\n  cargo xtask sim plan\n  cargo xtask sim copies"
     )]
     Sim(Arguments),
     /// Play scenario files, or directories of them; the last line is one JSON object
@@ -143,6 +160,9 @@ enum Command {
 /// A kind, and the arguments for the binary that implements it.
 #[derive(clap::Args)]
 struct Forwarded {
+    /// Use an optimised build instead of the build of the tests
+    #[arg(long)]
+    release: bool,
     /// Which one, and its options, which are passed on untouched
     // A single list, so that `--help` after the kind is passed on to that binary.
     #[arg(value_names = ["KIND", "OPTIONS"], num_args = 1.., required = true)]
@@ -150,18 +170,12 @@ struct Forwarded {
     kind_and_options: Vec<OsString>,
 }
 
-impl Forwarded {
-    fn split(&self) -> (String, &[OsString]) {
-        match self.kind_and_options.split_first() {
-            Some((kind, options)) => (kind.to_string_lossy().into_owned(), options),
-            None => (String::new(), &[]),
-        }
-    }
-}
-
 /// Arguments that are passed on unchanged.
 #[derive(clap::Args)]
 struct Arguments {
+    /// Use an optimised build instead of the build of the tests
+    #[arg(long)]
+    release: bool,
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "OPTIONS")]
     options: Vec<OsString>,
 }
@@ -178,25 +192,28 @@ fn main() -> ExitCode {
 
 fn run(command: Command) -> Result<ExitCode> {
     let checkout = Checkout::find()?;
+    let in_lab = |name,
+                  Forwarded {
+                      release,
+                      kind_and_options,
+                  }| remote::in_lab(&checkout, Profile::of(release), name, &kind_and_options);
+    let simulate =
+        |name, Arguments { release, options }| remote::simulate(&checkout, Profile::of(release), name, &options);
     match command {
         Command::Demo { check, store: true } => demo::store::run(&checkout, check),
         Command::Demo { check, store: false } => demo::run(&checkout, check),
-        Command::Test { quick } => test::run(&checkout, quick),
+        Command::Check => test::run(&checkout, Tier::Check, &[]),
+        Command::Test { names } => test::run(&checkout, Tier::Test, &names),
+        Command::Prove(options) => prove::run(&checkout, &options),
         Command::Verify => verify::run(&checkout),
         Command::Web => web::run(&checkout),
         Command::Tidy => tidy::run(&checkout),
-        Command::Bench(forwarded) => {
-            let (kind, options) = forwarded.split();
-            remote::bench(&checkout, &kind, options)
-        }
-        Command::Torture(forwarded) => {
-            let (kind, options) = forwarded.split();
-            remote::torture(&checkout, &kind, options)
-        }
-        Command::Package { debug } => package::run(&checkout, if debug { Profile::Dev } else { Profile::Release }),
+        Command::Bench(forwarded) => in_lab("bench", forwarded),
+        Command::Torture(forwarded) => in_lab("torture", forwarded),
+        Command::Package { debug } => package::run(&checkout, Profile::of(!debug)),
         Command::Setup { bench } => setup::run(&checkout, bench),
-        Command::Sim(arguments) => remote::sim(&checkout, &arguments.options),
-        Command::Scenario(arguments) => remote::scenario(&checkout, &arguments.options),
+        Command::Sim(arguments) => simulate("sim", arguments),
+        Command::Scenario(arguments) => simulate("scenario", arguments),
         Command::GuestImage { kind } => guest::run(&checkout, kind),
     }
 }
@@ -215,13 +232,12 @@ mod tests {
 
     #[test]
     fn options_of_a_bench_are_passed_on_untouched() {
-        let cli = Cli::try_parse_from(["xtask", "bench", "kv", "--quick", "--help", "-n", "64"]).unwrap();
+        let cli = Cli::try_parse_from(["xtask", "bench", "--release", "kv", "--quick", "--help", "-n", "64"]).unwrap();
         let Command::Bench(forwarded) = cli.command else {
             panic!("not parsed as bench");
         };
-        let (kind, options) = forwarded.split();
-        assert_eq!(kind, "kv");
-        assert_eq!(options, ["--quick", "--help", "-n", "64"]);
+        assert!(forwarded.release);
+        assert_eq!(forwarded.kind_and_options, ["kv", "--quick", "--help", "-n", "64"]);
     }
 
     #[test]

@@ -9,10 +9,10 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result, bail};
 
+use crate::build::PRODUCT;
 use crate::checkout::{Checkout, Profile};
 use crate::step;
 
-const PROGRAMS: [&str; 4] = ["plasmavmc-server", "plasmavmc-guard", "plasmavmc-backup", "plasmavmc"];
 const SCRIPTS: [&str; 3] = ["postinst", "prerm", "postrm"];
 const SHELLS: [(&str, &str); 3] = [
     ("bash", "usr/share/bash-completion/completions/plasmavmc"),
@@ -23,26 +23,47 @@ const SHELLS: [(&str, &str); 3] = [
 /// Builds the release programs and packs them, or packs the existing debug build. The last lines on stdout are the
 /// paths of the files.
 pub fn run(checkout: &Checkout, profile: Profile) -> Result<ExitCode> {
-    if profile == Profile::Release {
-        build(checkout)?;
+    let audience = match profile {
+        Profile::Release => build(checkout).map(|()| Audience::Users)?,
+        Profile::Dev => Audience::Tests,
+    };
+    for file in pack(checkout, profile, audience)? {
+        println!("{}", file.display());
     }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Packs the programs of the tests as they are, and returns the Debian package.
+pub fn for_tests(checkout: &Checkout, profile: Profile) -> Result<PathBuf> {
+    let [package, _tarball] = pack(checkout, profile, Audience::Tests)?;
+    Ok(package)
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Audience {
+    Users,
+    Tests,
+}
+
+fn pack(checkout: &Checkout, profile: Profile, audience: Audience) -> Result<[PathBuf; 2]> {
     let scratch = tempfile::tempdir_in(&checkout.target).context("cannot make a directory to pack in")?;
     let files = scratch.path().join("files");
     lay_out(checkout, profile, &files)?;
-    let output = checkout.target.join("package");
+    // Tests wait for their package, and nobody downloads it. It has a directory of its own, because its store can be
+    // told to fail.
+    let (output, level) = match audience {
+        Audience::Users => {
+            add_agent(checkout, &files)?;
+            (checkout.target.join("package"), "9")
+        }
+        Audience::Tests => (checkout.binary(profile, "package"), "1"),
+    };
     std::fs::create_dir_all(&output).with_context(|| format!("cannot make {}", output.display()))?;
     let version = version(checkout)?;
-    // Tests wait for the package, and nobody downloads it.
-    let level = if profile == Profile::Release { "9" } else { "1" };
-    println!(
-        "{}",
-        debian_package(checkout, &files, scratch.path(), &output, &version, level)?.display()
-    );
-    println!(
-        "{}",
-        tarball(checkout, &files, scratch.path(), &output, &version, level)?.display()
-    );
-    Ok(ExitCode::SUCCESS)
+    Ok([
+        debian_package(checkout, &files, scratch.path(), &output, &version, level)?,
+        tarball(checkout, &files, scratch.path(), &output, &version, level)?,
+    ])
 }
 
 /// Builds without the tests, because their features (a store that fails on purpose) must not be installed. A debug
@@ -51,7 +72,10 @@ fn build(checkout: &Checkout) -> Result<()> {
     let packages = ["server", "guard", "backup", "cli"].map(|name| format!("--package=plasmavmc-{name}"));
     step::run(
         "build what is packaged",
-        checkout.cargo(&["build", "--release", "--bins"]).args(packages),
+        checkout
+            .cargo(&["build", "--release"])
+            .args(packages)
+            .args(PRODUCT.map(|name| format!("--bin={name}"))),
     )?;
     // Guests have other libraries, or none, so the agent brings its own.
     step::run(
@@ -78,13 +102,10 @@ fn add_agent(checkout: &Checkout, files: &Path) -> Result<()> {
 
 /// Creates the directory tree as it is on a host.
 fn lay_out(checkout: &Checkout, profile: Profile, files: &Path) -> Result<()> {
-    for program in PROGRAMS {
+    for program in PRODUCT {
         let target = files.join("usr/bin").join(program);
         copy(&checkout.binary(profile, program), &target, 0o755)?;
-        step::run("strip", Command::new("strip").arg("--strip-debug").arg(&target))?;
-    }
-    if profile == Profile::Release {
-        add_agent(checkout, files)?;
+        output_of(Command::new("strip").arg("--strip-debug").arg(&target))?;
     }
     let packaging = checkout.root.join("packaging");
     for (from, to) in [
@@ -117,7 +138,10 @@ fn lay_out(checkout: &Checkout, profile: Profile, files: &Path) -> Result<()> {
     }
     step::run(
         "write manual pages",
-        Command::new(&cli).arg("man").arg(files.join("usr/share/man/man1")),
+        Command::new(&cli)
+            .arg("man")
+            .arg(files.join("usr/share/man/man1"))
+            .stdout(std::process::Stdio::null()),
     )
 }
 

@@ -1,156 +1,52 @@
-//! Commands that are implemented by a binary of the package plasmavmc-tests, built in release mode.
+//! `torture`, `bench`, `sim` and `scenario`, which programs of the test packages implement.
 //!
-//! This process executes that binary in place, so its exit status and the last line of its stdout, one JSON object, are
-//! the results of the command.
+//! All arguments are passed on, so those programs say which kinds exist. The exit status and the last line of stdout,
+//! one JSON object, are theirs.
 
 use std::ffi::OsString;
-use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 
-use anyhow::{Context, Result};
+use anyhow::{Result, bail};
 
+use crate::build::{self, Targets};
 use crate::checkout::{Checkout, Profile};
-use crate::setup::{self, Purpose};
-use crate::{guest, step, web};
+use crate::root::Root;
+use crate::{catalog, needs, step};
 
-pub fn bench(checkout: &Checkout, kind: &str, options: &[OsString]) -> Result<ExitCode> {
-    match kind {
-        "kv" => become_binary(checkout, Purpose::Bench, "plasmavmc-bench", kind, options),
-        "vm" | "cluster" | "move" => {
-            setup::ensure(checkout, Purpose::Guests)?;
-            setup::ensure_libvirt()?;
-            become_binary(checkout, Purpose::Test, "plasmavmc-bench", kind, options)
-        }
-        "failover" => {
-            guest::ensure_micro(checkout)?;
-            become_binary(checkout, Purpose::Test, "plasmavmc-bench", kind, options)
-        }
-        "page" => {
-            guest::ensure_micro(checkout)?;
-            setup::ensure(checkout, Purpose::Web)?;
-            web::install(checkout)?;
-            become_binary(checkout, Purpose::Test, "plasmavmc-bench", kind, options)
-        }
-        "image" => {
-            guest::ensure_debian(checkout)?;
-            become_binary(checkout, Purpose::Test, "plasmavmc-bench", kind, options)
-        }
-        "guest" | "apply" | "disk" => become_binary(checkout, Purpose::Test, "plasmavmc-bench", kind, options),
-        _ => Ok(unknown(
-            "bench",
-            kind,
-            "kv, vm, cluster, failover, move, disk, image, guest, apply, page",
-        )),
-    }
-}
+const SIMULATOR: &str = "plasmavmc-sim";
 
-pub fn torture(checkout: &Checkout, kind: &str, options: &[OsString]) -> Result<ExitCode> {
-    match kind {
-        "apply" | "life" => {
-            guest::ensure_all(checkout)?;
-            become_binary(checkout, Purpose::Test, "plasmavmc-torture", kind, options)
-        }
-        "examples" => {
-            guest::ensure_mirror(checkout)?;
-            become_binary(checkout, Purpose::Test, "plasmavmc-torture", kind, options)
-        }
-        "adopt" | "channel" | "failpoints" | "crowd" | "ha" | "disks" | "migrate" | "drain" => {
-            guest::ensure_micro(checkout)?;
-            become_binary(checkout, Purpose::Test, "plasmavmc-torture", kind, options)
-        }
-        "debian" | "patch" => {
-            guest::ensure_debian(checkout)?;
-            become_binary(checkout, Purpose::Test, "plasmavmc-torture", kind, options)
-        }
-        "kv" | "corrupt" | "follower" | "api" | "comeback" | "tls" => {
-            become_binary(checkout, Purpose::Test, "plasmavmc-torture", kind, options)
-        }
-        _ => Ok(unknown(
-            "torture",
-            kind,
-            "kv, corrupt, follower, adopt, channel, api, failpoints, comeback, ha, crowd, life, debian, patch, tls, \
-             apply, examples, disks, migrate, drain",
-        )),
-    }
-}
-
-/// In that binary, `breaks` and `plan` are separate commands. Everything else is an option of a run.
-pub fn sim(checkout: &Checkout, options: &[OsString]) -> Result<ExitCode> {
-    let is_command = options
+/// The program and its arguments for a command of xtask, such as `torture ha --quick`.
+pub fn command(checkout: &Checkout, profile: Profile, name: &str, arguments: &[OsString]) -> Result<Command> {
+    let has_subcommand = arguments
         .first()
-        .is_some_and(|first| first == "breaks" || first == "plan");
-    let command = if is_command { None } else { Some("run") };
-    become_simulator(checkout, command, options)
+        .is_some_and(|first| !first.as_encoded_bytes().starts_with(b"-"));
+    let (program, subcommand) = match name {
+        "torture" => ("plasmavmc-torture", None),
+        "bench" => ("plasmavmc-bench", None),
+        "sim" => (SIMULATOR, (!has_subcommand).then_some("run")),
+        "scenario" => (SIMULATOR, Some("scenario")),
+        _ => bail!("no program implements `cargo xtask {name}`"),
+    };
+    let mut command = Command::new(checkout.binary(profile, program));
+    command.args(subcommand).args(arguments);
+    Ok(command)
 }
 
-pub fn scenario(checkout: &Checkout, options: &[OsString]) -> Result<ExitCode> {
-    become_simulator(checkout, Some("scenario"), options)
+/// Runs a torture or a benchmark.
+pub fn in_lab(checkout: &Checkout, profile: Profile, name: &str, arguments: &[OsString]) -> Result<ExitCode> {
+    let root = Root::require()?;
+    let kind = arguments.first().map(|kind| kind.to_string_lossy()).unwrap_or_default();
+    let needs = catalog::needs_of(name, &kind);
+    needs::while_compiling(
+        || needs::ensure(checkout, &needs),
+        || build::run(checkout, profile, Targets::AllPrograms),
+    )?;
+    let mut command = command(checkout, profile, name, arguments)?;
+    build::export(checkout, profile, &mut command);
+    root.finish(command, &checkout.target)
 }
 
-fn become_simulator(checkout: &Checkout, command: Option<&str>, options: &[OsString]) -> Result<ExitCode> {
-    let build = ["build", "--release", "-p", "plasmavmc-sim", "--bins"];
-    step::run("build in release mode", &mut checkout.cargo(&build))?;
-    let path = checkout.binary(Profile::Release, "plasmavmc-sim");
-    let error = Command::new(&path).args(command).args(options).exec();
-    Err(error).with_context(|| format!("cannot run {}", path.display()))
-}
-
-fn unknown(command: &str, kind: &str, known: &str) -> ExitCode {
-    eprintln!("error: `cargo xtask {command}` knows no `{kind}`; there is: {known}");
-    ExitCode::from(2)
-}
-
-fn become_binary(
-    checkout: &Checkout,
-    purpose: Purpose,
-    binary: &str,
-    kind: &str,
-    options: &[OsString],
-) -> Result<ExitCode> {
-    setup::ensure(checkout, purpose)?;
-    let build = [
-        "build",
-        "--release",
-        "-p",
-        "chainfire",
-        "-p",
-        "plasmavmc-guard",
-        "-p",
-        "plasmavmc-agent",
-        "-p",
-        "plasmavmc-server",
-        "-p",
-        "plasmavmc-backup",
-        "-p",
-        "plasmavmc-cli",
-        "-p",
-        "plasmavmc-tests",
-        "--bins",
-    ];
-    step::run("build in release mode", &mut checkout.cargo(&build))?;
-
-    let path = checkout.binary(Profile::Release, binary);
-    let mut command = Command::new(&path);
-    command
-        .arg(kind)
-        .args(options)
-        .current_dir(&checkout.root)
-        .env("CHAINFIRE_BIN", checkout.binary(Profile::Release, "chainfire"))
-        .env(
-            "PLASMAVMC_GUARD_BIN",
-            checkout.binary(Profile::Release, "plasmavmc-guard"),
-        )
-        .env(
-            "PLASMAVMC_SERVER_BIN",
-            checkout.binary(Profile::Release, "plasmavmc-server"),
-        )
-        .env("PLASMAVMC_CLI_BIN", checkout.binary(Profile::Release, "plasmavmc"))
-        .env("PLASMAVMC_GUESTS", checkout.guests());
-    if purpose == Purpose::Bench {
-        command
-            .env("ETCD_BIN", setup::etcd_program(checkout, "etcd")?)
-            .env("ETCDCTL_BIN", setup::etcd_program(checkout, "etcdctl")?);
-    }
-    let error = command.exec();
-    Err(error).with_context(|| format!("cannot run {}", path.display()))
+pub fn simulate(checkout: &Checkout, profile: Profile, name: &str, arguments: &[OsString]) -> Result<ExitCode> {
+    build::run(checkout, profile, Targets::Programs(&[SIMULATOR]))?;
+    step::exec(command(checkout, profile, name, arguments)?)
 }

@@ -1,8 +1,9 @@
 //! Runs other programs and reports that on stderr.
 
 use std::ffi::OsStr;
+use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::{Command, ExitCode, Stdio};
 
 use anyhow::{Context, Result, bail};
 
@@ -21,6 +22,12 @@ pub fn run(what: &str, command: &mut Command) -> Result<()> {
         bail!("{what}: {status}");
     }
     Ok(())
+}
+
+/// Replaces this process with a program, so that its last lines and its exit status are the result.
+pub fn exec(mut command: Command) -> Result<ExitCode> {
+    let error = command.exec();
+    Err(error).with_context(|| format!("cannot run {}", command.get_program().display()))
 }
 
 /// Whether a program can be started and succeeds. Its output is hidden.

@@ -2,7 +2,7 @@
 
 use std::process::{Command, ExitCode};
 
-use anyhow::{Result, bail};
+use anyhow::{Result, ensure};
 
 use crate::checkout::Checkout;
 use crate::setup::{self, Purpose};
@@ -10,30 +10,27 @@ use crate::{step, tidy, web};
 
 pub fn run(checkout: &Checkout) -> Result<ExitCode> {
     setup::ensure(checkout, Purpose::Verify)?;
-    check_all(checkout)?;
+    all([rust(checkout), dependencies_and_page(checkout)])?;
+    step::announce("verify: all checks passed");
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs every check and fails with the names of those that did not pass.
-pub fn check_all(checkout: &Checkout) -> Result<()> {
-    let checks = [
-        ("format", format(checkout)),
-        ("tidy", tidy::check_and_report(checkout)),
-        ("dependencies", dependencies(checkout)),
-        ("clippy", clippy(checkout)),
-        ("web page", web::check(checkout)),
-    ];
-    let mut failed = Vec::new();
-    for (name, outcome) in checks {
-        if let Err(error) = outcome {
-            eprintln!("error: {error:#}");
-            failed.push(name);
-        }
-    }
-    if !failed.is_empty() {
-        bail!("verify failed: {}", failed.join(", "));
-    }
-    step::announce("verify: all checks passed");
+/// The checks that need nothing but the Rust toolchain.
+pub fn rust(checkout: &Checkout) -> Result<()> {
+    setup::ensure_toolchain(checkout)?;
+    all([format(checkout), tidy::check_and_report(checkout), clippy(checkout)])
+}
+
+/// The checks that need [`Purpose::Verify`].
+pub fn dependencies_and_page(checkout: &Checkout) -> Result<()> {
+    all([dependencies(checkout), web::check(checkout)])
+}
+
+/// Fails with the errors of all checks that did not pass.
+fn all(checks: impl IntoIterator<Item = Result<()>>) -> Result<()> {
+    let errors = checks.into_iter().filter_map(Result::err);
+    let errors: Vec<String> = errors.map(|error| format!("{error:#}")).collect();
+    ensure!(errors.is_empty(), "{}", errors.join("\nerror: "));
     Ok(())
 }
 
@@ -46,13 +43,16 @@ fn format(checkout: &Checkout) -> Result<()> {
 
 fn clippy(checkout: &Checkout) -> Result<()> {
     let arguments = ["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"];
-    step::run("cargo clippy", &mut checkout.cargo(&arguments))
+    step::run(
+        "cargo clippy (the first time takes minutes)",
+        &mut checkout.cargo(&arguments),
+    )
 }
 
 /// Checks bans, licences and sources. Advisories are left out: they need a database from the network that changes
 /// independently of us, and this check must give the same result tomorrow.
 fn dependencies(checkout: &Checkout) -> Result<()> {
-    let mut deny = Command::new(setup::cargo_deny(checkout)?);
+    let mut deny = Command::new(setup::DENY.find(checkout)?);
     deny.current_dir(&checkout.root)
         .args(["--log-level", "warn", "check", "bans", "licenses", "sources"]);
     step::run("cargo deny check bans licenses sources", &mut deny)

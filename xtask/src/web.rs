@@ -8,6 +8,7 @@ use std::process::{Command, ExitCode, Stdio};
 
 use anyhow::{Context, Result, ensure};
 
+use crate::build::Targets;
 use crate::checkout::{Checkout, Profile};
 use crate::setup::{self, Purpose};
 use crate::step;
@@ -32,32 +33,14 @@ pub fn check(checkout: &Checkout) -> Result<()> {
     Ok(())
 }
 
-/// Installs the packages of the page and its tests, unless they are there.
-pub fn install(checkout: &Checkout) -> Result<()> {
-    let (web, node) = (checkout.root.join("web"), setup::node(checkout)?);
-    let (lock, installed) = (web.join("package-lock.json"), web.join("node_modules/.installed"));
-    if fs::read(&installed).ok() != Some(fs::read(&lock)?) {
-        let mut npm = Command::new(node.program);
-        step::run(
-            "npm ci",
-            npm.current_dir(&web).arg(node.npm).args(["ci", "--loglevel=error"]),
-        )?;
-        fs::copy(lock, installed)?;
-    }
-    Ok(())
-}
-
 fn build(checkout: &Checkout, format: &str, into: &Path) -> Result<()> {
-    install(checkout)?;
     let program = setup::node(checkout)?.program;
     let node = |script: &str| {
         let mut node = Command::new(&program);
         node.current_dir(checkout.root.join("web")).arg(script);
         node
     };
-    // With the whole workspace, the dependencies are those that the tests need anyway.
-    let example = ["build", "--quiet", "--workspace", "--example", "descriptors"];
-    step::run("build the descriptors of the API", &mut checkout.cargo(&example))?;
+    crate::build::run(checkout, Profile::Dev, Targets::Programs(&[]))?;
     let mut descriptors = Command::new(checkout.binary(Profile::Dev, "examples/descriptors"))
         .stdout(Stdio::piped())
         .spawn()?;

@@ -51,7 +51,7 @@ pub struct Failpoints {
 }
 
 /// Failpoints that need a guest with an agent.
-pub const OF_GUESTS: [&str; 3] = ["stop-", "reboot-", "power-"];
+const OF_GUESTS: [&str; 3] = ["stop-", "reboot-", "power-"];
 
 /// Failpoints in the handling of images.
 const OF_IMAGES: [&str; 5] = ["pull-", "import-", "record-", "copy-", "clean-"];

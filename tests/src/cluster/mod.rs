@@ -32,9 +32,7 @@ mod wait;
 
 pub use crate::site::Site;
 pub use client::{Client, code_and_reason, describe, has_ended};
-pub use failpoints::{
-    Failpoints, OF_GUESTS as PLACES_OF_GUESTS, Report as FailpointReport, run as run_failpoints, run_together,
-};
+pub use failpoints::{Failpoints, Report as FailpointReport, run as run_failpoints, run_together};
 pub use fleet::{Cluster, with_cluster};
 pub use images::{PUBLISHER, Publisher, offer, run_tool, small_images};
 pub use lab::{HostedCluster, SHARED_POOL};

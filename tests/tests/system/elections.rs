@@ -51,8 +51,12 @@ async fn elected_on_slow_disks() -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn a_leader_is_elected_though_each_vote_takes_long_to_be_kept() {
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    runtime.block_on(elected_on_slow_disks()).unwrap();
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_leader_is_elected_though_each_vote_takes_long_to_be_kept() {
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        runtime.block_on(elected_on_slow_disks()).unwrap();
+    }
 }

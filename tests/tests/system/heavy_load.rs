@@ -109,9 +109,13 @@ async fn under_load() -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn a_leader_is_kept_under_all_the_load_that_its_members_can_be_given() {
-    chainfire::descriptors::raise_limit();
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    runtime.block_on(under_load()).unwrap();
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_leader_is_kept_under_all_the_load_that_its_members_can_be_given() {
+        chainfire::descriptors::raise_limit();
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        runtime.block_on(under_load()).unwrap();
+    }
 }

@@ -1,7 +1,6 @@
 //! Tests with real processes: members of the store, servers, guards and QEMUs.
 
 mod certificates;
-mod channel_torture;
 mod cluster;
 mod durability;
 mod elections;

@@ -1,4 +1,4 @@
-//! Short runs of the torture programs: a correct build passes, and every built-in defect is found.
+//! The checkers of `torture kv` find every built-in defect.
 
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
@@ -26,53 +26,6 @@ fn torture(arguments: &[&str]) -> (bool, Value) {
     (output.status.success(), report)
 }
 
-#[test]
-fn an_honest_store_survives_every_fault() {
-    let (success, report) = torture(&["kv", "--quick"]);
-    assert_eq!(report["violations"], 0);
-    assert_eq!(report["missed"], serde_json::json!([]));
-    assert!(report["kills"].as_u64() >= Some(5));
-    assert!(
-        report["operations"].as_u64() >= Some(1000),
-        "hardly anything was done under these faults"
-    );
-    assert!(success);
-}
-
-#[test]
-fn damaged_files_lead_to_no_wrong_answer() {
-    let (success, report) = torture(&["corrupt", "--cases", "9"]);
-    for key in ["wrong_answers", "lost_writes", "stuck"] {
-        assert_eq!(report[key], 0, "{key}");
-    }
-    assert_eq!(report["cases"], 9);
-    assert_eq!(report["thin_cases"], 3);
-    assert!(success);
-}
-
-#[test]
-fn nobody_notices_a_follower_that_was_away() {
-    let (success, report) = torture(&["follower", "--times", "1", "--cut-s", "3"]);
-    for key in ["term_changes", "failed_writes"] {
-        assert_eq!(report[key], 0, "{key}: {report}");
-    }
-    assert_eq!(
-        report["absences"],
-        serde_json::json!({ "restart": 1, "pause": 1, "cut": 1 })
-    );
-    assert!(success);
-}
-
-#[test]
-fn owners_and_guards_of_vms_may_die_at_any_moment() {
-    let (success, report) = torture(&["adopt", "--cycles", "40"]);
-    for key in ["wrong", "leaked", "leaked_fds"] {
-        assert_eq!(report[key], 0, "{key}: {report}");
-    }
-    assert_eq!(report["cycles"], 40);
-    assert!(success);
-}
-
 /// `durability.rs` catches the third defect, `ack-before-fsync`, in seconds.
 ///
 /// A defective store may also stop working, and then a run shows nothing. So there are up to three runs.
@@ -86,12 +39,16 @@ fn is_caught(sabotage: &str) {
     assert!(caught, "is the binary built with --features faults?");
 }
 
-#[test]
-fn a_store_that_serves_stale_reads_is_caught() {
-    is_caught("stale-read");
-}
+mod slow {
+    use super::*;
 
-#[test]
-fn a_store_that_skips_a_watch_event_is_caught() {
-    is_caught("watch-skip");
+    #[test]
+    fn a_store_that_serves_stale_reads_is_caught() {
+        is_caught("stale-read");
+    }
+
+    #[test]
+    fn a_store_that_skips_a_watch_event_is_caught() {
+        is_caught("watch-skip");
+    }
 }

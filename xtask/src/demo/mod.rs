@@ -18,10 +18,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
+use crate::build::{self, Targets};
 use crate::checkout::{Checkout, Profile};
 use crate::deadline::Interrupt;
+use crate::root::Root;
 use crate::setup::{self, Purpose};
-use crate::{guest, step};
+use crate::{guest, needs, step};
 use cli::{Cli, Vm};
 use server::Servers;
 
@@ -49,11 +51,7 @@ impl Programs {
         if let (Some(server), Some(guard), Some(cli)) = (server, guard, cli) {
             return Ok(Self { server, guard, cli });
         }
-        let packages = ["server", "guard", "backup", "cli"].map(|name| format!("--package=plasmavmc-{name}"));
-        step::run(
-            "build server, guard and command line",
-            checkout.cargo(&["build", "--bins"]).args(packages),
-        )?;
+        build::run(checkout, Profile::Dev, Targets::Programs(&build::PRODUCT))?;
         let binary = |name| checkout.binary(Profile::Dev, name);
         Ok(Self {
             server: binary("plasmavmc-server"),
@@ -64,9 +62,14 @@ impl Programs {
 }
 
 pub fn run(checkout: &Checkout, check: bool) -> Result<ExitCode> {
-    setup::ensure(checkout, Purpose::Demo)?;
-    guest::ensure_micro(checkout)?;
-    let programs = Programs::build(checkout)?;
+    // Asks for a password, if sudo wants one, before the compiler fills the terminal.
+    if step::find_program("qemu-system-x86_64").is_none() {
+        Root::find();
+    }
+    let programs = needs::while_compiling(
+        || setup::ensure(checkout, Purpose::Demo).and_then(|()| guest::ensure_micro(checkout)),
+        || Programs::build(checkout),
+    )?;
     let interrupt = Interrupt::install()?;
     let mut servers = Servers::new(programs, interrupt.clone(), &checkout.target.join("demo"))?;
     if let Err(error) = play(checkout, &mut servers, &interrupt) {

@@ -9,11 +9,10 @@
 //! mounts things inside the tree; it runs in namespaces of its own that end with it or with us, or a build
 //! that was killed would leave a `/proc` in a folder that the next one removes. Must never leave a mount.
 
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 
 use super::recipe::Recipe;
 use crate::step;
@@ -91,9 +90,6 @@ pub fn recipe() -> Recipe {
 
 /// Builds the disk, its kernel and its initrd in `output`, with `scratch` for everything else.
 pub fn build(scratch: &Path, output: &Path) -> Result<()> {
-    if std::fs::metadata("/proc/self").is_ok_and(|own| own.uid() != 0) {
-        bail!("the debian guest is built in a chroot, which needs root: run `sudo -E cargo xtask guest-image debian`");
-    }
     let root = scratch.join("root");
     bootstrap(&root)?;
     step::announce("prepare the tree");
@@ -137,7 +133,7 @@ fn bootstrap(root: &Path) -> Result<()> {
         // Stdout belongs to results.
         .stdout(std::io::stderr());
     step::run(
-        &format!("debootstrap {SUITE} from {mirror} (about a minute and a half)"),
+        &format!("debootstrap {SUITE} from {mirror} (some minutes)"),
         &mut command,
     )
     .context("is the mirror within reach? The reason stands at the end of debootstrap's own output")

@@ -21,13 +21,14 @@ mod recipe;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+use std::process::{Command, ExitCode};
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
 use clap::ValueEnum;
 
-use crate::checkout::Checkout;
+use crate::checkout::{Checkout, Profile};
+use crate::root::Root;
 use crate::setup::{self, Purpose};
 use crate::step;
 
@@ -80,12 +81,6 @@ impl Kind {
     }
 }
 
-/// Builds every guest that tests boot, unless it is cached.
-pub fn ensure_all(checkout: &Checkout) -> Result<()> {
-    ensure_micro(checkout)?;
-    ensure_debian(checkout)
-}
-
 /// Builds the guest of demonstrations and benchmarks, unless it is cached.
 pub fn ensure_micro(checkout: &Checkout) -> Result<()> {
     ensure(checkout, Kind::Micro).map(drop)
@@ -125,6 +120,17 @@ fn ensure(checkout: &Checkout, kind: Kind) -> Result<PathBuf> {
         return Ok(directory);
     }
     std::fs::create_dir_all(guests).with_context(|| format!("cannot make {}", guests.display()))?;
+    // debootstrap works in a chroot.
+    if kind == Kind::Debian && Root::require()? == Root::Sudo {
+        let mut xtask = Command::new(checkout.binary(Profile::Dev, "xtask"));
+        xtask.args(["guest-image", kind.name()]);
+        let built = step::run(
+            "build the debian guest as root",
+            Root::Sudo.wrap(xtask).stdout(std::io::stderr()),
+        );
+        Root::Sudo.return_files(guests);
+        return built.map(|()| directory);
+    }
     let _only_builder = lock(guests)?;
     // Another process may have built the guest while it held the lock.
     if is_built_for(&directory, &key) {

@@ -9,7 +9,6 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 
 use crate::setup::apt;
-use crate::setup::debian::Administrator;
 use crate::step;
 
 /// Downloads packages and unpacks them all into one directory below `directory`. Returns that directory.
@@ -60,10 +59,10 @@ fn download(directory: &Path, packages: &[String]) -> Result<()> {
 
 /// The package lists may be missing, or too old to name a package that is still on the mirror.
 fn update_lists(reason: anyhow::Error) -> Result<()> {
-    let Some(administrator) = Administrator::find() else {
+    if !apt::is_usable() {
         return Err(reason.context("`sudo apt-get update` may help"));
-    };
-    apt::run("apt-get update", &mut administrator.apt_get(&["update", "--quiet"]))
+    }
+    apt::update()
 }
 
 /// The packages that `package` needs, directly or through others, without itself.

@@ -6,16 +6,49 @@
 
 use std::io::{Read, Seek};
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 
+use crate::root::Root;
 use crate::{deadline, step};
 
 const FREE_WITHIN: Duration = Duration::from_secs(15 * 60);
 const TRY_EVERY: Duration = Duration::from_secs(1);
 /// apt's English message when another process holds a lock.
 const REFUSAL: &str = "Could not get lock";
+
+/// Whether there is an apt-get, and the permission to install with it.
+pub fn is_usable() -> bool {
+    step::find_program("apt-get").is_some() && Root::find().is_some()
+}
+
+/// Updates the package lists, once in the life of this program.
+pub fn update() -> Result<()> {
+    static IS_UPDATED: AtomicBool = AtomicBool::new(false);
+    if !IS_UPDATED.load(Ordering::Relaxed) {
+        run("apt-get update", &mut as_root(&["update"])?)?;
+        IS_UPDATED.store(true, Ordering::Relaxed);
+    }
+    Ok(())
+}
+
+/// Installs packages. Options may stand among their names.
+pub fn install(packages: &[&str]) -> Result<()> {
+    let arguments = [&["install", "--yes", "--no-install-recommends"], packages].concat();
+    run(&format!("install {}", packages.join(" ")), &mut as_root(&arguments)?)
+}
+
+fn as_root(arguments: &[&str]) -> Result<Command> {
+    let mut apt_get = Command::new("apt-get");
+    apt_get.arg("--quiet").args(arguments);
+    apt_get.env("DEBIAN_FRONTEND", "noninteractive").env("LC_ALL", "C");
+    let mut apt_get = Root::require()?.wrap(apt_get);
+    // Stdout is reserved for results.
+    apt_get.stdout(std::io::stderr());
+    Ok(apt_get)
+}
 
 /// Runs apt-get to its end, once no other program uses apt, and fails unless it succeeded.
 pub fn run(what: &str, apt_get: &mut Command) -> Result<()> {

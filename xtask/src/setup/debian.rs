@@ -1,8 +1,5 @@
 //! Programs that come from Debian packages.
 
-use std::os::unix::fs::MetadataExt;
-use std::process::Command;
-
 use anyhow::{Context, Result, bail};
 
 use super::apt;
@@ -57,6 +54,11 @@ pub const FOR_NAMESPACES: &[Program] = &[
         name: "eu-stack",
         package: "elfutils",
         used_for: "the stacks of a QEMU that hangs",
+    },
+    Program {
+        name: "pgrep",
+        package: "procps",
+        used_for: "finding processes as the runbooks do",
     },
     Program {
         name: FAKETIME,
@@ -185,17 +187,11 @@ pub fn ensure(programs: &[Program]) -> Result<()> {
     }
     let mut packages: Vec<&str> = missing.iter().map(|program| program.package).collect();
     packages.dedup();
-    let Some(administrator) = Administrator::find() else {
+    if !apt::is_usable() {
         bail!("{}", advice(&missing, &packages));
-    };
-    apt::run("apt-get update", &mut administrator.apt_get(&["update", "--quiet"]))?;
-    apt::run(
-        &format!("install {}", packages.join(" ")),
-        administrator
-            .apt_get(&["install", "--yes", "--quiet", "--no-install-recommends"])
-            .args(&packages),
-    )
-    .with_context(|| advice(&missing, &packages))
+    }
+    apt::update()?;
+    apt::install(&packages).with_context(|| advice(&missing, &packages))
 }
 
 fn missing(programs: &[Program], is_there: impl Fn(&str) -> bool) -> Vec<Program> {
@@ -220,43 +216,6 @@ fn advice(missing: &[Program], packages: &[&str]) -> String {
         "install them and try again: sudo apt-get install --no-install-recommends {}",
         packages.join(" ")
     )
-}
-
-/// A way to run apt-get with root privileges.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Administrator {
-    Root,
-    Sudo,
-}
-
-impl Administrator {
-    /// Returns `None` if there is no apt-get, or no permission to use it without a password prompt.
-    pub fn find() -> Option<Self> {
-        step::find_program("apt-get")?;
-        if std::fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0) {
-            Some(Administrator::Root)
-        } else if step::succeeds(Command::new("sudo").args(["-n", "true"])) {
-            Some(Administrator::Sudo)
-        } else {
-            None
-        }
-    }
-
-    pub fn apt_get(self, arguments: &[&str]) -> Command {
-        // `env` because sudo drops variables.
-        let mut command = match self {
-            Administrator::Root => Command::new("env"),
-            Administrator::Sudo => {
-                let mut sudo = Command::new("sudo");
-                sudo.args(["-n", "env"]);
-                sudo
-            }
-        };
-        command
-            .args(["DEBIAN_FRONTEND=noninteractive", "LC_ALL=C", "apt-get"])
-            .args(arguments);
-        command
-    }
 }
 
 #[cfg(test)]

@@ -8,7 +8,6 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 
 use super::apt;
-use super::debian::Administrator;
 use crate::checkout::Checkout;
 use crate::step;
 
@@ -50,17 +49,18 @@ fn download(directory: &Path) -> Result<()> {
         command
             .current_dir(directory)
             .args(["download", "--quiet"])
-            .args(PACKAGES);
+            .args(PACKAGES)
+            .stdout(std::io::stderr());
         apt::run("download etcd", &mut command)
     };
     let Err(first) = fetch() else {
         return Ok(());
     };
     // The package lists may be missing, or too old to name a package that is still on the mirror.
-    let Some(administrator) = Administrator::find() else {
+    if !apt::is_usable() {
         return Err(first.context("`sudo apt-get update` may help; or put etcd and etcdctl into your search path"));
-    };
-    apt::run("apt-get update", &mut administrator.apt_get(&["update", "--quiet"]))?;
+    }
+    apt::update()?;
     fetch()
 }
 

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 
-use super::cargo_deny::ensure_pip;
+use super::cargo_tool::ensure_pip;
 use crate::checkout::Checkout;
 use crate::step;
 

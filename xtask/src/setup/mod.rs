@@ -4,7 +4,7 @@
 //! the Rust toolchain and the target directory. If it has no permission to install, it reports what is missing.
 
 pub mod apt;
-mod cargo_deny;
+mod cargo_tool;
 pub mod debian;
 mod etcd;
 mod grpcurl;
@@ -19,90 +19,74 @@ use anyhow::Result;
 use crate::checkout::Checkout;
 use crate::step;
 
-pub use cargo_deny::find as cargo_deny;
+pub use cargo_tool::{DENY, NEXTEST};
 pub use etcd::program as etcd_program;
 pub use grpcurl::find as grpcurl;
 pub use node::find as node;
+pub use toolchain::ensure_components as ensure_toolchain;
 
-/// The purpose of a command, which determines what it needs.
+/// What programs are needed for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
-    /// Runs processes on loopback, which only needs Rust.
-    Store,
-    /// Runs servers with VMs on loopback, and the clients that users call them with.
-    Demo,
+    /// The checks of format, lints, dependencies and the page.
     Verify,
-    Test,
-    Bench,
-    /// Needs QEMU and the tools that build the guests of the tests.
-    Guests,
-    /// Builds the web page.
+    /// Building the web page.
     Web,
-}
-
-impl Purpose {
-    fn checks_code(self) -> bool {
-        matches!(self, Purpose::Verify | Purpose::Test)
-    }
-
-    fn makes_namespaces(self) -> bool {
-        matches!(self, Purpose::Test | Purpose::Bench)
-    }
-
-    fn runs_guests(self) -> bool {
-        matches!(self, Purpose::Test | Purpose::Guests | Purpose::Demo)
-    }
-
-    fn calls_servers(self) -> bool {
-        matches!(self, Purpose::Test | Purpose::Demo)
-    }
-
-    fn compares_with_peers(self) -> bool {
-        self == Purpose::Bench
-    }
+    /// QEMU, and the tools that build the guests of the tests.
+    Guests,
+    /// Servers with VMs on loopback, and the clients that users call them with.
+    Demo,
+    /// The same on hosts in namespaces, and with backups.
+    Lab,
+    Browser,
+    Nextest,
+    Etcd,
+    Libvirt,
 }
 
 pub fn run(checkout: &Checkout, bench: bool) -> Result<ExitCode> {
-    ensure(checkout, Purpose::Test)?;
-    if bench {
-        ensure(checkout, Purpose::Bench)?;
-        ensure_libvirt()?;
+    ensure_toolchain(checkout)?;
+    let peers = [Purpose::Etcd, Purpose::Libvirt].into_iter().filter(|_| bench);
+    for purpose in [Purpose::Verify, Purpose::Lab, Purpose::Browser, Purpose::Nextest]
+        .into_iter()
+        .chain(peers)
+    {
+        ensure(checkout, purpose)?;
     }
     step::announce("setup: everything needed is there");
     Ok(ExitCode::SUCCESS)
 }
 
-/// Installs libvirt, which benchmarks compare with. These packages start no service: those that would are only
-/// recommended.
-pub fn ensure_libvirt() -> Result<()> {
-    debian::ensure(debian::LIBVIRT)
-}
-
 /// Installs everything that is missing. Does nothing and prints nothing if it is complete.
 pub fn ensure(checkout: &Checkout, purpose: Purpose) -> Result<()> {
-    if purpose.makes_namespaces() {
-        debian::ensure(debian::FOR_NAMESPACES)?;
+    match purpose {
+        Purpose::Verify => {
+            DENY.ensure(checkout)?;
+            ensure(checkout, Purpose::Web)
+        }
+        Purpose::Web => {
+            node::ensure(checkout)?;
+            node::install_packages(checkout)
+        }
+        Purpose::Guests => {
+            qemu::ensure()?;
+            debian::ensure(debian::FOR_GUESTS)
+        }
+        Purpose::Demo => {
+            ensure(checkout, Purpose::Guests)?;
+            grpcurl::ensure(checkout)
+        }
+        Purpose::Lab => {
+            ensure(checkout, Purpose::Demo)?;
+            debian::ensure(&[debian::FOR_NAMESPACES, debian::FOR_BACKUPS].concat())
+        }
+        Purpose::Browser => {
+            ensure(checkout, Purpose::Web)?;
+            debian::ensure(debian::FOR_THE_PAGE)
+        }
+        Purpose::Nextest => NEXTEST.ensure(checkout),
+        Purpose::Etcd => etcd::ensure(checkout),
+        // These packages start no service: those that would are only recommended.
+        Purpose::Libvirt => debian::ensure(debian::LIBVIRT),
     }
-    if purpose.runs_guests() {
-        qemu::ensure()?;
-        debian::ensure(debian::FOR_GUESTS)?;
-    }
-    if purpose.calls_servers() {
-        grpcurl::ensure(checkout)?;
-    }
-    if purpose.checks_code() {
-        toolchain::ensure_components(checkout)?;
-        cargo_deny::ensure(checkout)?;
-    }
-    if purpose.checks_code() || purpose == Purpose::Web {
-        node::ensure(checkout)?;
-    }
-    if purpose == Purpose::Test {
-        debian::ensure(debian::FOR_THE_PAGE)?;
-        debian::ensure(debian::FOR_BACKUPS)?;
-    }
-    if purpose.compares_with_peers() {
-        etcd::ensure(checkout)?;
-    }
-    Ok(())
 }

@@ -1,11 +1,12 @@
 //! Node.js builds and tests the web page. Debian 12 has a version that is too old, so a Python package may provide it.
 
+use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use super::cargo_deny::ensure_pip;
+use super::cargo_tool::ensure_pip;
 use crate::checkout::Checkout;
 use crate::step;
 
@@ -64,4 +65,27 @@ pub fn ensure(checkout: &Checkout) -> Result<()> {
             .arg(directory(checkout))
             .arg(PYTHON_PACKAGE),
     )
+}
+
+/// Installs the packages of the page and its tests, unless they are there.
+pub fn install_packages(checkout: &Checkout) -> Result<()> {
+    let (web, node) = (checkout.root.join("web"), find(checkout)?);
+    let (lock, installed) = (web.join("package-lock.json"), web.join("node_modules/.installed"));
+    if fs::read(&installed).ok() != Some(fs::read(&lock)?) {
+        // The scripts of packages call `node`, which may be ours.
+        let inherited = std::env::var_os("PATH").unwrap_or_default();
+        let directory = node.program.parent().map(PathBuf::from);
+        let search_path = std::env::join_paths(directory.into_iter().chain(std::env::split_paths(&inherited)))?;
+        let mut npm = Command::new(node.program);
+        step::run(
+            "npm ci",
+            npm.current_dir(&web)
+                .arg(node.npm)
+                .args(["ci", "--loglevel=error"])
+                .env("PATH", search_path)
+                .stdout(std::io::stderr()),
+        )?;
+        fs::copy(lock, installed)?;
+    }
+    Ok(())
 }

@@ -10,7 +10,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 
 use super::apt;
-use super::debian::{self, Administrator, Program};
+use super::debian::{self, Program};
 use crate::step;
 
 /// The packages that must agree on a version.
@@ -46,26 +46,15 @@ pub fn ensure() -> Result<()> {
     let Err(plain) = debian::ensure(PROGRAMS).and_then(|()| debian::ensure(PROGRAMS)) else {
         return Ok(());
     };
-    let Some((administrator, version)) = Administrator::find().zip(common_version()) else {
+    let Some(version) = common_version().filter(|_| apt::is_usable()) else {
         return Err(plain);
     };
     step::announce(&format!(
         "the plain way failed; try QEMU {version} for all its packages"
     ));
-    apt::run(
-        "install QEMU of one version",
-        administrator
-            .apt_get(&[
-                "install",
-                "--yes",
-                "--quiet",
-                "--no-install-recommends",
-                "--allow-downgrades",
-            ])
-            .args(OF_ONE_VERSION.map(|package| format!("{package}={version}")))
-            .args(["ovmf", "swtpm"]),
-    )
-    .with_context(|| format!("first, without a version: {plain:#}"))
+    let [system, utils] = OF_ONE_VERSION.map(|package| format!("{package}={version}"));
+    apt::install(&["--allow-downgrades", &system, &utils, "ovmf", "swtpm"])
+        .with_context(|| format!("first, without a version: {plain:#}"))
 }
 
 /// The newest version of all packages that the configured sources offer.

@@ -18,6 +18,7 @@ use anyhow::{Result, bail};
 use crate::checkout::Checkout;
 use crate::step;
 use source::Source;
+pub use source::read_all as read_sources;
 
 /// A violation of a rule.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,7 +63,7 @@ fn plural(count: usize) -> String {
 }
 
 fn check(checkout: &Checkout) -> Result<Vec<Breach>> {
-    let sources = source::read_all(&checkout.root)?;
+    let sources = read_sources(&checkout.root)?;
     let mut breaches = layers::check(&layers::Graph::of_workspace(&checkout.root)?);
     breaches.extend(circles::check(&sources)?);
     for source in &sources {
@@ -82,16 +83,4 @@ fn parse(source: &Source) -> Result<syn::File> {
         let line = error.span().start().line;
         anyhow::anyhow!("{}:{line}: {error}", source.path)
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn this_tree_is_tidy() {
-        let breaches = check(&Checkout::find().unwrap()).unwrap();
-        let lines: Vec<String> = breaches.iter().map(Breach::to_string).collect();
-        assert!(lines.is_empty(), "{}", lines.join("\n"));
-    }
 }

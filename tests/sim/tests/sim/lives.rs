@@ -1,23 +1,8 @@
-//! Lives from seeds: none may break a rule, each break has to be noticed, and a replay is exact.
+//! Lives from seeds: none may break a rule, and a replay is exact.
 
 use plasmavmc_sim::breaks::Break;
 use plasmavmc_sim::log::Level;
 use plasmavmc_sim::run::{Profile, catch, live, play};
-
-/// So many seeds from the first one that is tried, for decisions that change.
-const SEEDS: u64 = 400;
-
-/// Breaks that need a rare schedule, and where one was found: the rest is noticed within the first seeds.
-const RARE: [(Break, u64); 8] = [
-    (Break::DeadlineFromAnswer, 175),
-    (Break::FenceWithoutHeartbeatGuard, 2197),
-    (Break::ThawOrderWithoutEpoch, 4107),
-    (Break::ClaimWithoutSession, 232),
-    (Break::ClaimWithoutAttempt, 2376),
-    (Break::LateAnswerExtends, 157),
-    (Break::HeartbeatRetried, 271),
-    (Break::ShorterAtOnce, 1333),
-];
 
 #[test]
 fn hundreds_of_seeds_break_no_rule() {
@@ -25,16 +10,6 @@ fn hundreds_of_seeds_break_no_rule() {
     assert!(failed.is_empty(), "{failed:#?}");
     let happened = sum.fences > 20 && sum.failovers > 20 && sum.thaws > 20 && sum.migrations > 100;
     assert!(happened, "too little happened: {sum:?}");
-}
-
-#[test]
-fn every_rule_that_is_taken_away_is_missed() {
-    for broken in Break::ALL.iter().copied().filter(|it| !it.is_helper()) {
-        let rare = RARE.iter().find(|(rare, _)| *rare == broken);
-        let from = rare.map_or(1, |(_, seed)| *seed);
-        let caught = catch(from, SEEDS, broken);
-        assert!(caught.caught, "nothing notices {} within {SEEDS} seeds", broken.word());
-    }
 }
 
 #[test]

@@ -74,11 +74,14 @@ fn a_backup_reads_what_has_changed_and_brings_back_everything() {
     );
 }
 
-#[test]
-fn a_plan_makes_a_backup_and_boots_it_and_tpm_and_uefi_variables_come_back() {
-    typed(
-        true,
-        r#"
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_plan_makes_a_backup_and_boots_it_and_tpm_and_uefi_variables_come_back() {
+        typed(
+            true,
+            r#"
         plasmavmc backup target add nas $LAB/nas >key; plasmavmc vm start web --wait=agent
         refuses 'no VM of this name' plasmavmc backup plan set nightly --vm none
         plasmavmc backup plan set nightly --keep-last 1 --keep-daily 0 --keep-weekly 0 --keep-monthly 0
@@ -98,14 +101,14 @@ fn a_plan_makes_a_backup_and_boots_it_and_tpm_and_uefi_variables_come_back() {
         plasmavmc vm create modern --vcpus 1 --memory 128M --uefi --disk pool=default,size=8M; plasmavmc vm stop modern --force
         cp $POOL/uefi-vars.* vars; plasmavmc backup create modern; truncate -s 0 $POOL/uefi-vars.*
         plasmavmc backup restore modern; cmp vars $POOL/uefi-vars.*"#,
-    );
-}
+        );
+    }
 
-#[test]
-fn backups_go_to_an_append_only_server_and_over_sftp_and_a_target_that_hangs_holds_up_no_guest() {
-    typed(
-        false,
-        r#"
+    #[test]
+    fn backups_go_to_an_append_only_server_and_over_sftp_and_a_target_that_hangs_holds_up_no_guest() {
+        typed(
+            false,
+            r#"
         export HOME=$LAB; mkdir nas far; put web one
         rclone serve restic --append-only --addr 127.0.0.1:8000 --user vms --pass secret nas & rest=$!
         soon bash -c '</dev/tcp/127.0.0.1/8000'
@@ -130,5 +133,6 @@ fn backups_go_to_an_append_only_server_and_over_sftp_and_a_target_that_hangs_hol
         refuses mismatch $far other.known; $far server.known
         refuses 'several backup targets' plasmavmc backup create web
         plasmavmc backup create web --target far; plasmavmc backup restore web --target far --as copy --start; has copy two"#,
-    );
+        );
+    }
 }

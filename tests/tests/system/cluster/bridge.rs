@@ -17,61 +17,6 @@ use super::{BOOT, SOON, done};
 const GUEST: &str = "10.9.0.1:80";
 const ANSWERS: Duration = Duration::from_secs(3);
 
-#[test]
-fn a_vm_on_a_bridge_keeps_its_taps_and_starts_elsewhere_only_where_the_bridge_is() {
-    on_hosts(3, |cluster, _| async move {
-        let without = 2;
-        for host in [0, 1] {
-            for command in ["link add br0 type bridge", "link set br0 up"] {
-                ip(&cluster, host, command)?;
-            }
-        }
-        let client = cluster.client(without)?;
-        let mut request = movable("wired");
-        request.affinity = Some(Affinity {
-            prefer_hosts: vec![cluster.name(without)],
-            ..Affinity::default()
-        });
-        let nic = |name: &str, network| Nic {
-            name: name.to_owned(),
-            network: Some(network),
-            ..Nic::default()
-        };
-        request.nics = vec![
-            nic("net0", Network::Bridge("br0".to_owned())),
-            // Every cluster has this network, on br0.
-            nic("net1", Network::Named("lan".to_owned())),
-        ];
-        let vm = running_leased(&client, request).await?;
-        let host = cluster.host_called(&vm.host)?;
-        let first = taps(&cluster, host)?;
-        ensure!(first.len() == 2, "{}", ip(&cluster, host, "link")?);
-
-        cluster.server(host).context("a server")?.kill();
-        cluster.serve(host, &[])?;
-        cluster.until_whole(without, 3).await?;
-        ensure!(taps(&cluster, host)? == first, "{}", ip(&cluster, host, "link")?);
-        let still = client.get(&vm.id).await?;
-        ensure!(still.pid == vm.pid, "{still:?}");
-
-        cluster.lab()[host].power_cut()?;
-        let moved = until_elsewhere(&cluster, without, &vm, SOON).await?;
-        let other = cluster.host_called(&moved.host)?;
-        ensure!(other != without, "{moved:?}");
-        ensure!(taps(&cluster, other)?.len() == 2, "{}", ip(&cluster, other, "link")?);
-
-        done(&client.stop(&vm.id, true).await?)?;
-        for host in [host, other] {
-            until("the taps to go", SOON, async || match taps(&cluster, host) {
-                Ok(left) if left.is_empty() => Ok(()),
-                left => Err(format!("{left:?}")),
-            })
-            .await?;
-        }
-        Ok(())
-    });
-}
-
 pub fn ip(cluster: &HostedCluster, host: usize, command: &str) -> Result<String> {
     let run = || Command::new("ip").args(command.split(' ')).output();
     let output = cluster.lab()[host].on_network(run)??;
@@ -106,4 +51,63 @@ pub async fn reads(cluster: &HostedCluster, host: usize) -> Result<String> {
             .map_err(|error| format!("{error:#}"))
     })
     .await
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_vm_on_a_bridge_keeps_its_taps_and_starts_elsewhere_only_where_the_bridge_is() {
+        on_hosts(3, |cluster, _| async move {
+            let without = 2;
+            for host in [0, 1] {
+                for command in ["link add br0 type bridge", "link set br0 up"] {
+                    ip(&cluster, host, command)?;
+                }
+            }
+            let client = cluster.client(without)?;
+            let mut request = movable("wired");
+            request.affinity = Some(Affinity {
+                prefer_hosts: vec![cluster.name(without)],
+                ..Affinity::default()
+            });
+            let nic = |name: &str, network| Nic {
+                name: name.to_owned(),
+                network: Some(network),
+                ..Nic::default()
+            };
+            request.nics = vec![
+                nic("net0", Network::Bridge("br0".to_owned())),
+                // Every cluster has this network, on br0.
+                nic("net1", Network::Named("lan".to_owned())),
+            ];
+            let vm = running_leased(&client, request).await?;
+            let host = cluster.host_called(&vm.host)?;
+            let first = taps(&cluster, host)?;
+            ensure!(first.len() == 2, "{}", ip(&cluster, host, "link")?);
+
+            cluster.server(host).context("a server")?.kill();
+            cluster.serve(host, &[])?;
+            cluster.until_whole(without, 3).await?;
+            ensure!(taps(&cluster, host)? == first, "{}", ip(&cluster, host, "link")?);
+            let still = client.get(&vm.id).await?;
+            ensure!(still.pid == vm.pid, "{still:?}");
+
+            cluster.lab()[host].power_cut()?;
+            let moved = until_elsewhere(&cluster, without, &vm, SOON).await?;
+            let other = cluster.host_called(&moved.host)?;
+            ensure!(other != without, "{moved:?}");
+            ensure!(taps(&cluster, other)?.len() == 2, "{}", ip(&cluster, other, "link")?);
+
+            done(&client.stop(&vm.id, true).await?)?;
+            for host in [host, other] {
+                until("the taps to go", SOON, async || match taps(&cluster, host) {
+                    Ok(left) if left.is_empty() => Ok(()),
+                    left => Err(format!("{left:?}")),
+                })
+                .await?;
+            }
+            Ok(())
+        });
+    }
 }

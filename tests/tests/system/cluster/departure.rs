@@ -20,103 +20,6 @@ async fn host_of(cluster: &HostedCluster, asked: usize, host: usize) -> Result<H
     hosts.into_iter().find(|host| host.name == name).context("the host")
 }
 
-#[test]
-fn what_runs_on_a_host_that_is_shut_down_leaves_it_or_waits_for_it() {
-    on_hosts(HOSTS, |cluster, _| async move {
-        let leads = leader(&cluster, 0).await?;
-        let (leaves, asked) = ((leads + 1) % HOSTS, leads);
-        let client = cluster.client(asked)?;
-        let mut willing = micro("willing", "")?;
-        willing.set_ha(HaPolicy::Auto);
-        let willing = leased_on(&cluster, leaves, willing).await?;
-        // It has no guest that could power off.
-        let deaf = leased_on(&cluster, leaves, movable("deaf")).await?;
-        let mut bound = micro("bound", "")?;
-        bound.affinity = Some(Affinity {
-            hosts: vec![cluster.name(leaves)],
-            ..Affinity::default()
-        });
-        let bound = client.running(bound).await?;
-        for vm in [&willing, &bound] {
-            let answers = |vm: &plasmavmc_proto::api::Vm| vm.agent == "responding";
-            client.until_vm(&vm.id, "the agent to answer", BOOT, answers).await?;
-        }
-
-        let begun = Instant::now();
-        let within = format!("{}s", WITHIN.as_secs());
-        let words = [
-            "host",
-            "prepare-shutdown",
-            "--this-host",
-            "--migrate-for=0s",
-            "--within",
-            &within,
-        ];
-        let cli = cluster.programs().cli.clone();
-        let moves = async {
-            let moved = until_elsewhere(&cluster, asked, &willing, BOOT).await?;
-            Ok::<_, anyhow::Error>((
-                moved,
-                measured("a VM of a host that is shut down runs elsewhere", begun),
-            ))
-        };
-        let ((is_done, said), moved) = tokio::try_join!(cluster.runs(leaves, &cli, &words, BOOT), moves)?;
-        let took = measured("a host with a deaf guest is empty", begun);
-        ensure!(is_done && took >= WITHIN, "after {took:?}: {said}");
-        ensure!(moved.1 < WITHIN, "its plug was pulled: {:?}", moved.1);
-        ensure!(moved.0.incarnation == willing.incarnation + 1, "{:?}", moved.0);
-        ensure!(cluster.qemus(leaves).is_empty(), "{:?}", cluster.qemus(leaves));
-        until_elsewhere(&cluster, asked, &deaf, SOON).await?;
-        let waits = client.until_state(&bound.id, State::Stopped, SOON).await?;
-        ensure!(waits.host == bound.host, "{waits:?}");
-        let shown = host_of(&cluster, asked, leaves).await?;
-        ensure!(shown.mode() == host::Mode::ShuttingDown, "{shown:?}");
-
-        goes_and_comes_back(&cluster, leaves, asked, &bound.id).await?;
-        let still = client.get(&willing.id).await?;
-        ensure!(still.pid == moved.0.pid && still.host == moved.0.host, "{still:?}");
-        Ok(())
-    });
-}
-
-#[test]
-fn what_is_to_stay_waits_for_its_host_though_others_have_room() {
-    on_hosts(HOSTS, |cluster, _| async move {
-        let leads = leader(&cluster, 0).await?;
-        let (leaves, asked) = ((leads + 1) % HOSTS, leads);
-        let client = cluster.client(asked)?;
-        let vm = leased_on(&cluster, leaves, movable("faithful")).await?;
-        let words = [
-            "host",
-            "prepare-shutdown",
-            "--this-host",
-            "--vms",
-            "stay",
-            "--within",
-            "1s",
-        ];
-        let cli = cluster.programs().cli.clone();
-        let (is_done, said) = cluster.runs(leaves, &cli, &words, BOOT).await?;
-        ensure!(is_done, "{said}");
-        ensure!(cluster.qemus(leaves).is_empty(), "{:?}", cluster.qemus(leaves));
-        client.until_state(&vm.id, State::Stopped, SOON).await?;
-
-        goes_down(&cluster, leaves, asked).await?;
-        // Placing another VM after the fence proves that the leader has planned since then, and did not move this one.
-        client.running(movable("later")).await?;
-        let waits = client.get(&vm.id).await?;
-        ensure!(
-            waits.state() == State::Stopped && waits.host == vm.host && waits.incarnation == vm.incarnation,
-            "{waits:?}"
-        );
-
-        comes_back(&cluster, leaves, asked).await?;
-        let runs = client.until_state(&vm.id, State::Running, SOON).await?;
-        ensure!(runs.host == vm.host && runs.incarnation == vm.incarnation, "{runs:?}");
-        Ok(())
-    });
-}
-
 /// The host goes down without an alarm, and is a normal host again when it returns.
 async fn goes_and_comes_back(cluster: &HostedCluster, leaves: usize, asked: usize, bound: &str) -> Result<()> {
     goes_down(cluster, leaves, asked).await?;
@@ -154,37 +57,138 @@ async fn comes_back(cluster: &HostedCluster, leaves: usize, asked: usize) -> Res
     Ok(())
 }
 
-#[test]
-fn a_host_that_is_cut_off_and_shut_down_lets_nothing_execute_once_more() {
-    on_hosts(HOSTS, |cluster, _| async move {
-        let leads = leader(&cluster, 0).await?;
-        let (leaves, asked) = ((leads + 1) % HOSTS, leads);
-        let vm = leased_on(&cluster, leaves, movable("islander")).await?;
-        let qemus = cluster.qemus(leaves);
-        let mainland: Vec<usize> = (0..HOSTS).filter(|host| *host != leaves).collect();
-        cluster.lab().partition(&[&[leaves], &mainland])?;
-        until("the VM to be frozen", SOON, async || {
-            let states: Vec<_> = qemus.iter().map(|pid| state_of(*pid)).collect();
-            match states.as_slice() {
-                ['T'] => Ok(()),
-                other => Err(format!("{other:?}")),
-            }
-        })
-        .await?;
-        let cli = cluster.programs().cli.clone();
-        let words = ["--timeout", "3s", "host", "prepare-shutdown", "--this-host"];
-        let (is_done, said) = cluster.runs(leaves, &cli, &words, SOON).await?;
-        ensure!(!is_done && said.contains("cannot prepare the shutdown"), "{said}");
+mod slow {
+    use super::*;
 
-        let server = cluster.programs().server.clone();
-        let dir = cluster.dir(leaves).to_string_lossy().into_owned();
-        let (is_done, said) = cluster.runs(leaves, &server, &["--dir", &dir, "end-vms"], SOON).await?;
-        ensure!(is_done && said.contains("killed what had not powered off: 1"), "{said}");
-        ensure!(cluster.qemus(leaves).is_empty(), "{:?}", cluster.qemus(leaves));
-        let (is_done, said) = cluster.runs(leaves, &server, &["--dir", &dir, "end-vms"], SOON).await?;
-        ensure!(is_done && said.contains("no QEMU was left"), "{said}");
-        let moved = until_elsewhere(&cluster, asked, &vm, SOON).await?;
-        ensure!(moved.incarnation == vm.incarnation + 1, "{moved:?}");
-        Ok(())
-    });
+    #[test]
+    fn what_runs_on_a_host_that_is_shut_down_leaves_it_or_waits_for_it() {
+        on_hosts(HOSTS, |cluster, _| async move {
+            let leads = leader(&cluster, 0).await?;
+            let (leaves, asked) = ((leads + 1) % HOSTS, leads);
+            let client = cluster.client(asked)?;
+            let mut willing = micro("willing", "")?;
+            willing.set_ha(HaPolicy::Auto);
+            let willing = leased_on(&cluster, leaves, willing).await?;
+            // It has no guest that could power off.
+            let deaf = leased_on(&cluster, leaves, movable("deaf")).await?;
+            let mut bound = micro("bound", "")?;
+            bound.affinity = Some(Affinity {
+                hosts: vec![cluster.name(leaves)],
+                ..Affinity::default()
+            });
+            let bound = client.running(bound).await?;
+            for vm in [&willing, &bound] {
+                let answers = |vm: &plasmavmc_proto::api::Vm| vm.agent == "responding";
+                client.until_vm(&vm.id, "the agent to answer", BOOT, answers).await?;
+            }
+
+            let begun = Instant::now();
+            let within = format!("{}s", WITHIN.as_secs());
+            let words = [
+                "host",
+                "prepare-shutdown",
+                "--this-host",
+                "--migrate-for=0s",
+                "--within",
+                &within,
+            ];
+            let cli = cluster.programs().cli.clone();
+            let moves = async {
+                let moved = until_elsewhere(&cluster, asked, &willing, BOOT).await?;
+                Ok::<_, anyhow::Error>((
+                    moved,
+                    measured("a VM of a host that is shut down runs elsewhere", begun),
+                ))
+            };
+            let ((is_done, said), moved) = tokio::try_join!(cluster.runs(leaves, &cli, &words, BOOT), moves)?;
+            let took = measured("a host with a deaf guest is empty", begun);
+            ensure!(is_done && took >= WITHIN, "after {took:?}: {said}");
+            ensure!(moved.1 < WITHIN, "its plug was pulled: {:?}", moved.1);
+            ensure!(moved.0.incarnation == willing.incarnation + 1, "{:?}", moved.0);
+            ensure!(cluster.qemus(leaves).is_empty(), "{:?}", cluster.qemus(leaves));
+            until_elsewhere(&cluster, asked, &deaf, SOON).await?;
+            let waits = client.until_state(&bound.id, State::Stopped, SOON).await?;
+            ensure!(waits.host == bound.host, "{waits:?}");
+            let shown = host_of(&cluster, asked, leaves).await?;
+            ensure!(shown.mode() == host::Mode::ShuttingDown, "{shown:?}");
+
+            goes_and_comes_back(&cluster, leaves, asked, &bound.id).await?;
+            let still = client.get(&willing.id).await?;
+            ensure!(still.pid == moved.0.pid && still.host == moved.0.host, "{still:?}");
+            Ok(())
+        });
+    }
+
+    #[test]
+    fn what_is_to_stay_waits_for_its_host_though_others_have_room() {
+        on_hosts(HOSTS, |cluster, _| async move {
+            let leads = leader(&cluster, 0).await?;
+            let (leaves, asked) = ((leads + 1) % HOSTS, leads);
+            let client = cluster.client(asked)?;
+            let vm = leased_on(&cluster, leaves, movable("faithful")).await?;
+            let words = [
+                "host",
+                "prepare-shutdown",
+                "--this-host",
+                "--vms",
+                "stay",
+                "--within",
+                "1s",
+            ];
+            let cli = cluster.programs().cli.clone();
+            let (is_done, said) = cluster.runs(leaves, &cli, &words, BOOT).await?;
+            ensure!(is_done, "{said}");
+            ensure!(cluster.qemus(leaves).is_empty(), "{:?}", cluster.qemus(leaves));
+            client.until_state(&vm.id, State::Stopped, SOON).await?;
+
+            goes_down(&cluster, leaves, asked).await?;
+            // Placing another VM after the fence proves that the leader has planned since then, and did not move this one.
+            client.running(movable("later")).await?;
+            let waits = client.get(&vm.id).await?;
+            ensure!(
+                waits.state() == State::Stopped && waits.host == vm.host && waits.incarnation == vm.incarnation,
+                "{waits:?}"
+            );
+
+            comes_back(&cluster, leaves, asked).await?;
+            let runs = client.until_state(&vm.id, State::Running, SOON).await?;
+            ensure!(runs.host == vm.host && runs.incarnation == vm.incarnation, "{runs:?}");
+            Ok(())
+        });
+    }
+
+    #[test]
+    fn a_host_that_is_cut_off_and_shut_down_lets_nothing_execute_once_more() {
+        on_hosts(HOSTS, |cluster, _| async move {
+            let leads = leader(&cluster, 0).await?;
+            let (leaves, asked) = ((leads + 1) % HOSTS, leads);
+            let vm = leased_on(&cluster, leaves, movable("islander")).await?;
+            let qemus = cluster.qemus(leaves);
+            let mainland: Vec<usize> = (0..HOSTS).filter(|host| *host != leaves).collect();
+            cluster.lab().partition(&[&[leaves], &mainland])?;
+            until("the VM to be frozen", SOON, async || {
+                let states: Vec<_> = qemus.iter().map(|pid| state_of(*pid)).collect();
+                match states.as_slice() {
+                    ['T'] => Ok(()),
+                    other => Err(format!("{other:?}")),
+                }
+            })
+            .await?;
+            let cli = cluster.programs().cli.clone();
+            let words = ["--timeout", "3s", "host", "prepare-shutdown", "--this-host"];
+            let (is_done, said) = cluster.runs(leaves, &cli, &words, SOON).await?;
+            ensure!(!is_done && said.contains("cannot prepare the shutdown"), "{said}");
+
+            let server = cluster.programs().server.clone();
+            let dir = cluster.dir(leaves).to_string_lossy().into_owned();
+            let (is_done, said) = cluster.runs(leaves, &server, &["--dir", &dir, "end-vms"], SOON).await?;
+            ensure!(is_done && said.contains("killed what had not powered off: 1"), "{said}");
+            ensure!(cluster.qemus(leaves).is_empty(), "{:?}", cluster.qemus(leaves));
+            let (is_done, said) = cluster.runs(leaves, &server, &["--dir", &dir, "end-vms"], SOON).await?;
+            ensure!(is_done && said.contains("no QEMU was left"), "{said}");
+            let moved = until_elsewhere(&cluster, asked, &vm, SOON).await?;
+            ensure!(moved.incarnation == vm.incarnation + 1, "{moved:?}");
+            Ok(())
+        });
+    }
 }

@@ -71,52 +71,6 @@ fn a_full_disk_refuses_what_cannot_be_kept_and_stops_nothing() {
     });
 }
 
-#[test]
-fn a_full_disk_of_the_leader_costs_an_election() {
-    with_full_disks(3, async |cluster| {
-        let asked = cluster.client(0)?;
-        let leader = asked.status().await?.leader;
-        let full = cluster.host_called(&leader)?;
-        let others = (0..3).filter(|host| *host != full);
-        let others = others
-            .map(|host| cluster.client(host))
-            .collect::<Result<Vec<Client>>>()?;
-        let other = others.first().context("two others")?;
-        let began = Instant::now();
-        cluster.lab()[full].fill_disk()?;
-        until("another leader", SOON, async || match other.status().await {
-            Ok(status) if !status.leader.is_empty() && status.leader != leader => Ok(()),
-            answer => Err(format!("{answer:?}")),
-        })
-        .await?;
-        measured("another host leads after the leader's disk was full", began);
-        let mut request = bare("elsewhere");
-        request.request_id = "elsewhere".to_owned();
-        // The host with the full disk has no space for QEMU's files either.
-        let roomy = (0..3).filter(|host| *host != full).map(|host| format!("h{}", host + 1));
-        request.affinity = Some(Affinity {
-            hosts: roomy.collect(),
-            ..Affinity::default()
-        });
-        let created: Result<_, _> = until("a VM from the others", SOON, async || {
-            other
-                .create(request.clone())
-                .await
-                .map_err(|status: Status| status.to_string())
-        })
-        .await;
-        let created = created?;
-        other.until_state(&created.id, State::Running, SOON).await?;
-        measured("a VM runs after the leader's disk was full", began);
-        cluster.lab()[full].free_disk()?;
-        for host in 0..3 {
-            cluster.until_whole(host, 3).await?;
-        }
-        done(&cluster.client(full)?.delete(&created.id, true).await?)?;
-        Ok(())
-    });
-}
-
 /// The space that is left for the guest, and how much it writes. The pool keeps 96 MiB free.
 const ROOM_MB: u64 = 136;
 const WANTED_MB: u64 = 60;
@@ -207,4 +161,54 @@ async fn until_written(image: &Path) -> Result<()> {
 fn free_mb(disk: &Path) -> Result<u64> {
     let found = rustix::fs::statvfs(disk)?;
     Ok((found.f_bavail * found.f_frsize) >> 20)
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_full_disk_of_the_leader_costs_an_election() {
+        with_full_disks(3, async |cluster| {
+            let asked = cluster.client(0)?;
+            let leader = asked.status().await?.leader;
+            let full = cluster.host_called(&leader)?;
+            let others = (0..3).filter(|host| *host != full);
+            let others = others
+                .map(|host| cluster.client(host))
+                .collect::<Result<Vec<Client>>>()?;
+            let other = others.first().context("two others")?;
+            let began = Instant::now();
+            cluster.lab()[full].fill_disk()?;
+            until("another leader", SOON, async || match other.status().await {
+                Ok(status) if !status.leader.is_empty() && status.leader != leader => Ok(()),
+                answer => Err(format!("{answer:?}")),
+            })
+            .await?;
+            measured("another host leads after the leader's disk was full", began);
+            let mut request = bare("elsewhere");
+            request.request_id = "elsewhere".to_owned();
+            // The host with the full disk has no space for QEMU's files either.
+            let roomy = (0..3).filter(|host| *host != full).map(|host| format!("h{}", host + 1));
+            request.affinity = Some(Affinity {
+                hosts: roomy.collect(),
+                ..Affinity::default()
+            });
+            let created: Result<_, _> = until("a VM from the others", SOON, async || {
+                other
+                    .create(request.clone())
+                    .await
+                    .map_err(|status: Status| status.to_string())
+            })
+            .await;
+            let created = created?;
+            other.until_state(&created.id, State::Running, SOON).await?;
+            measured("a VM runs after the leader's disk was full", began);
+            cluster.lab()[full].free_disk()?;
+            for host in 0..3 {
+                cluster.until_whole(host, 3).await?;
+            }
+            done(&cluster.client(full)?.delete(&created.id, true).await?)?;
+            Ok(())
+        });
+    }
 }

@@ -47,43 +47,6 @@ async fn page(address: SocketAddr) -> Result<()> {
 }
 
 #[test]
-fn an_exposed_port_leads_to_its_guest_from_every_host_also_after_a_failover() {
-    on_hosts(3, |cluster, _| async move {
-        let leads = leader(&cluster, 0).await?;
-        let (victim, others) = ((leads + 1) % 3, [leads, (leads + 2) % 3]);
-        let mut request = CreateVmRequest {
-            affinity: None,
-            exposed_ports: exposed(),
-            ..in_network("web", cluster.name(victim), ("private", "10.90.1.20"), ":")?
-        };
-        request.set_ha(HaPolicy::Auto);
-        let vm = leased_on(&cluster, victim, request).await?;
-        until_reached(&cluster, &[0, 1, 2]).await?;
-
-        cluster.lab()[victim].power_cut()?;
-        until_elsewhere(&cluster, leads, &vm, SOON).await?;
-        until_reached(&cluster, &others).await?;
-
-        let request = UpdateVmRequest {
-            id: vm.id,
-            spec: Some(VmSpec::default()),
-            update_mask: Some(prost_types::FieldMask {
-                paths: vec!["exposed_ports".to_owned()],
-            }),
-            ..UpdateVmRequest::default()
-        };
-        cluster.client(leads)?.vms().update_vm(request).await?;
-        let address = SocketAddr::from((cluster.lab()[leads].ipv4(), PORT));
-        until("the port to close", SOON, async || {
-            let connected = TcpStream::connect(address).await;
-            ensure!(connected.is_err(), "{address} accepts connections");
-            anyhow::Ok(())
-        })
-        .await
-    });
-}
-
-#[test]
 fn a_port_that_something_else_on_the_host_has_is_a_warning_until_it_is_free() {
     with_cluster(1, |cluster| async move {
         let client = cluster.client(0)?;
@@ -121,4 +84,45 @@ fn a_port_that_something_else_on_the_host_has_is_a_warning_until_it_is_free() {
         })
         .await
     });
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn an_exposed_port_leads_to_its_guest_from_every_host_also_after_a_failover() {
+        on_hosts(3, |cluster, _| async move {
+            let leads = leader(&cluster, 0).await?;
+            let (victim, others) = ((leads + 1) % 3, [leads, (leads + 2) % 3]);
+            let mut request = CreateVmRequest {
+                affinity: None,
+                exposed_ports: exposed(),
+                ..in_network("web", cluster.name(victim), ("private", "10.90.1.20"), ":")?
+            };
+            request.set_ha(HaPolicy::Auto);
+            let vm = leased_on(&cluster, victim, request).await?;
+            until_reached(&cluster, &[0, 1, 2]).await?;
+
+            cluster.lab()[victim].power_cut()?;
+            until_elsewhere(&cluster, leads, &vm, SOON).await?;
+            until_reached(&cluster, &others).await?;
+
+            let request = UpdateVmRequest {
+                id: vm.id,
+                spec: Some(VmSpec::default()),
+                update_mask: Some(prost_types::FieldMask {
+                    paths: vec!["exposed_ports".to_owned()],
+                }),
+                ..UpdateVmRequest::default()
+            };
+            cluster.client(leads)?.vms().update_vm(request).await?;
+            let address = SocketAddr::from((cluster.lab()[leads].ipv4(), PORT));
+            until("the port to close", SOON, async || {
+                let connected = TcpStream::connect(address).await;
+                ensure!(connected.is_err(), "{address} accepts connections");
+                anyhow::Ok(())
+            })
+            .await
+        });
+    }
 }

@@ -56,32 +56,6 @@ fn a_follower_without_power_costs_seconds() {
     on_three_hosts(|cluster| async move { power_cut_of(&cluster, false).await });
 }
 
-/// A user's first VM often starts before any other host exists.
-#[test]
-fn the_first_vm_of_a_cluster_is_leased_once_others_have_joined_and_outlives_its_host() {
-    let run = || {
-        let cluster = HostedCluster::build(3)?;
-        let sampler = Sampler::start(cluster.lab().directory());
-        let outcome = cluster.run(async || {
-            cluster.found().await?;
-            let vm = cluster.client(0)?.running(movable("first")).await?;
-            ensure!(!vm.leased, "{vm:?}");
-            cluster.grow(&[]).await?;
-            let vm = until_leased(&cluster.client(0)?, &vm).await?;
-            cluster.lab()[0].power_cut()?;
-            let moved = until_elsewhere(&cluster, 1, &vm, Duration::from_secs(20)).await?;
-            ensure!(moved.leased && moved.incarnation == vm.incarnation + 1, "{moved:?}");
-            Ok(())
-        });
-        let doubles = sampler.doubles();
-        ensure!(doubles.is_empty() && sampler.looks() > 0, "{doubles:?}; {outcome:?}");
-        outcome
-    };
-    if let Err(error) = run() {
-        panic!("{error:?}");
-    }
-}
-
 #[test]
 fn a_leader_without_power_costs_seconds_and_freezes_nobody_else() {
     on_hosts(3, |cluster, sampler| async move {
@@ -100,64 +74,6 @@ fn a_leader_without_power_costs_seconds_and_freezes_nobody_else() {
             qemus.len() == 1 && !qemus.iter().any(|pid| stopped.contains(pid)),
             "{qemus:?} of {stopped:?} stood still"
         );
-        Ok(())
-    });
-}
-
-#[test]
-fn two_of_five_hosts_without_power_cost_seconds() {
-    on_hosts(5, |cluster, _| async move {
-        let leads = leader(&cluster, 0).await?;
-        let victims = [leads, (leads + 1) % 5];
-        let asked = (leads + 2) % 5;
-        let mut vms = Vec::new();
-        for victim in victims {
-            vms.push(vm_on(&cluster, victim, &format!("on-{victim}")).await?);
-        }
-        let cut = Instant::now();
-        for victim in victims {
-            cluster.lab()[victim].power_cut()?;
-        }
-        for vm in &vms {
-            let moved = until_elsewhere(&cluster, asked, vm, Duration::from_secs(20)).await?;
-            let host = cluster.host_called(&moved.host)?;
-            ensure!(
-                !victims.contains(&host) && moved.incarnation == vm.incarnation + 1,
-                "{moved:?}"
-            );
-        }
-        let took = measured("the VMs of two of five hosts run elsewhere", cut);
-        ensure!(took < Duration::from_secs(12), "{took:?}");
-        for victim in victims {
-            cluster.lab()[victim].power_on()?;
-            cluster.serve(victim, &[])?;
-        }
-        cluster.until_whole(asked, 5).await
-    });
-}
-
-/// The leader dies shortly after another server was restarted. That server may lead next without ever having heard the
-/// dead host. The third member has heard it, so this is not a cold start.
-#[test]
-fn a_host_that_dies_just_after_another_server_was_restarted_costs_seconds() {
-    on_three_hosts(|cluster| async move {
-        let victim = leader(&cluster, 0).await?;
-        let (restarted, asked) = ((victim + 1) % 3, (victim + 2) % 3);
-        let vm = vm_on(&cluster, victim, "wanderer").await?;
-        cluster.server(restarted).context("a server")?.kill();
-        cluster.serve(restarted, &[])?;
-        let client = cluster.client(restarted)?;
-        until("the server to be back", SOON, async || {
-            let status = client.status().await.map_err(|status| status.to_string())?;
-            if status.has_quorum { Ok(()) } else { Err(status.leader) }
-        })
-        .await?;
-        let cut = Instant::now();
-        cluster.lab()[victim].power_cut()?;
-        let moved = until_elsewhere(&cluster, asked, &vm, Duration::from_secs(20)).await?;
-        let took = measured("a VM runs elsewhere though a server had just begun", cut);
-        ensure!(moved.incarnation == vm.incarnation + 1, "{moved:?}");
-        ensure!(took < Duration::from_secs(12), "{took:?}");
         Ok(())
     });
 }
@@ -305,4 +221,92 @@ fn a_cut_that_is_shorter_than_the_failover_costs_a_pause_only() {
         ensure!(seen.pid == vm.pid && seen.incarnation == vm.incarnation, "{seen:?}");
         Ok(())
     });
+}
+
+mod slow {
+    use super::*;
+
+    /// A user's first VM often starts before any other host exists.
+    #[test]
+    fn the_first_vm_of_a_cluster_is_leased_once_others_have_joined_and_outlives_its_host() {
+        let run = || {
+            let cluster = HostedCluster::build(3)?;
+            let sampler = Sampler::start(cluster.lab().directory());
+            let outcome = cluster.run(async || {
+                cluster.found().await?;
+                let vm = cluster.client(0)?.running(movable("first")).await?;
+                ensure!(!vm.leased, "{vm:?}");
+                cluster.grow(&[]).await?;
+                let vm = until_leased(&cluster.client(0)?, &vm).await?;
+                cluster.lab()[0].power_cut()?;
+                let moved = until_elsewhere(&cluster, 1, &vm, Duration::from_secs(20)).await?;
+                ensure!(moved.leased && moved.incarnation == vm.incarnation + 1, "{moved:?}");
+                Ok(())
+            });
+            let doubles = sampler.doubles();
+            ensure!(doubles.is_empty() && sampler.looks() > 0, "{doubles:?}; {outcome:?}");
+            outcome
+        };
+        if let Err(error) = run() {
+            panic!("{error:?}");
+        }
+    }
+
+    #[test]
+    fn two_of_five_hosts_without_power_cost_seconds() {
+        on_hosts(5, |cluster, _| async move {
+            let leads = leader(&cluster, 0).await?;
+            let victims = [leads, (leads + 1) % 5];
+            let asked = (leads + 2) % 5;
+            let mut vms = Vec::new();
+            for victim in victims {
+                vms.push(vm_on(&cluster, victim, &format!("on-{victim}")).await?);
+            }
+            let cut = Instant::now();
+            for victim in victims {
+                cluster.lab()[victim].power_cut()?;
+            }
+            for vm in &vms {
+                let moved = until_elsewhere(&cluster, asked, vm, Duration::from_secs(20)).await?;
+                let host = cluster.host_called(&moved.host)?;
+                ensure!(
+                    !victims.contains(&host) && moved.incarnation == vm.incarnation + 1,
+                    "{moved:?}"
+                );
+            }
+            let took = measured("the VMs of two of five hosts run elsewhere", cut);
+            ensure!(took < Duration::from_secs(12), "{took:?}");
+            for victim in victims {
+                cluster.lab()[victim].power_on()?;
+                cluster.serve(victim, &[])?;
+            }
+            cluster.until_whole(asked, 5).await
+        });
+    }
+
+    /// The leader dies shortly after another server was restarted. That server may lead next without ever having heard the
+    /// dead host. The third member has heard it, so this is not a cold start.
+    #[test]
+    fn a_host_that_dies_just_after_another_server_was_restarted_costs_seconds() {
+        on_three_hosts(|cluster| async move {
+            let victim = leader(&cluster, 0).await?;
+            let (restarted, asked) = ((victim + 1) % 3, (victim + 2) % 3);
+            let vm = vm_on(&cluster, victim, "wanderer").await?;
+            cluster.server(restarted).context("a server")?.kill();
+            cluster.serve(restarted, &[])?;
+            let client = cluster.client(restarted)?;
+            until("the server to be back", SOON, async || {
+                let status = client.status().await.map_err(|status| status.to_string())?;
+                if status.has_quorum { Ok(()) } else { Err(status.leader) }
+            })
+            .await?;
+            let cut = Instant::now();
+            cluster.lab()[victim].power_cut()?;
+            let moved = until_elsewhere(&cluster, asked, &vm, Duration::from_secs(20)).await?;
+            let took = measured("a VM runs elsewhere though a server had just begun", cut);
+            ensure!(moved.incarnation == vm.incarnation + 1, "{moved:?}");
+            ensure!(took < Duration::from_secs(12), "{took:?}");
+            Ok(())
+        });
+    }
 }

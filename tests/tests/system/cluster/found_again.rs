@@ -23,38 +23,6 @@ const IPV4: [u8; 2] = [0x08, 0x00];
 /// QEMU sends these in the name of a guest that has not sent anything yet.
 const RARP: [u8; 2] = [0x80, 0x35];
 
-/// The asker is on a third host, which has learned where the VM was. It has asked for the VM's hardware address just
-/// before the power cut, so it does not ask again, which would also show where the VM is now.
-#[test]
-fn a_vm_answers_within_a_second_of_its_first_packet_on_another_host() {
-    on_hosts(3, |cluster, _| async move {
-        let (dies, takes_over, asks) = (0, 1, 2);
-        let client = cluster.client(asks)?;
-        let hosts = [dies, takes_over].map(|host| cluster.name(host));
-        let vm = leased_on(&cluster, dies, wanderer(hosts.into())?).await?;
-        let card = vm.spec.unwrap_or_default().nics.pop().context("it has no card")?;
-        let mac = card.mac.parse::<MacAddress>()?.bytes();
-        let is_answer = |frame: &[u8]| frame[6..12] == mac && frame[12..14] == IPV4 && frame[0] & 1 == 0;
-        let is_own = |frame: &[u8]| frame[6..12] == mac && frame[12..14] != RARP;
-
-        let wire = Wire::of(&cluster, asks)?;
-        let pings = format!("while :; do ping -c 1 -W 1 {WANDERER} >/dev/null & usleep 200000; done");
-        let asker = in_network("asker", cluster.name(asks), ("private", ASKER), &pings)?;
-        client.running(asker).await?;
-        until("the VM to answer", BOOT, async || wire.carries(is_answer)).await?;
-
-        cluster.lab()[dies].power_cut()?;
-        let there = Wire::of(&cluster, takes_over)?;
-        until("its first packet on another host", BOOT, async || there.carries(is_own)).await?;
-        let first = Instant::now();
-        let wire = Wire::of(&cluster, asks)?;
-        until("the VM to answer again", BOOT, async || wire.carries(is_answer)).await?;
-        let took = measured("a VM answers after its first packet on another host", first);
-        ensure!(took < FOUND_WITHIN, "{took:?}");
-        Ok(())
-    });
-}
-
 /// A guest that sends nothing by itself, and may run on these hosts.
 fn wanderer(hosts: Vec<String>) -> Result<CreateVmRequest> {
     let mut request = micro("wanderer", &format!("micro.ip={WANDERER}/24"))?;
@@ -89,5 +57,41 @@ impl Wire {
                 Err(errno) => return Err(errno.into()),
             }
         }
+    }
+}
+
+mod slow {
+    use super::*;
+
+    /// The asker is on a third host, which has learned where the VM was. It has asked for the VM's hardware address just
+    /// before the power cut, so it does not ask again, which would also show where the VM is now.
+    #[test]
+    fn a_vm_answers_within_a_second_of_its_first_packet_on_another_host() {
+        on_hosts(3, |cluster, _| async move {
+            let (dies, takes_over, asks) = (0, 1, 2);
+            let client = cluster.client(asks)?;
+            let hosts = [dies, takes_over].map(|host| cluster.name(host));
+            let vm = leased_on(&cluster, dies, wanderer(hosts.into())?).await?;
+            let card = vm.spec.unwrap_or_default().nics.pop().context("it has no card")?;
+            let mac = card.mac.parse::<MacAddress>()?.bytes();
+            let is_answer = |frame: &[u8]| frame[6..12] == mac && frame[12..14] == IPV4 && frame[0] & 1 == 0;
+            let is_own = |frame: &[u8]| frame[6..12] == mac && frame[12..14] != RARP;
+
+            let wire = Wire::of(&cluster, asks)?;
+            let pings = format!("while :; do ping -c 1 -W 1 {WANDERER} >/dev/null & usleep 200000; done");
+            let asker = in_network("asker", cluster.name(asks), ("private", ASKER), &pings)?;
+            client.running(asker).await?;
+            until("the VM to answer", BOOT, async || wire.carries(is_answer)).await?;
+
+            cluster.lab()[dies].power_cut()?;
+            let there = Wire::of(&cluster, takes_over)?;
+            until("its first packet on another host", BOOT, async || there.carries(is_own)).await?;
+            let first = Instant::now();
+            let wire = Wire::of(&cluster, asks)?;
+            until("the VM to answer again", BOOT, async || wire.carries(is_answer)).await?;
+            let took = measured("a VM answers after its first packet on another host", first);
+            ensure!(took < FOUND_WITHIN, "{took:?}");
+            Ok(())
+        });
     }
 }

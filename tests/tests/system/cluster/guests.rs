@@ -137,31 +137,35 @@ async fn silence(cluster: &Cluster) -> Result<()> {
     says(cluster, &["ensure", "inside"], 1, "systemctl restart qemu-guest-agent").await
 }
 
-#[test]
-fn any_server_looks_into_a_guest_and_a_silent_agent_is_told_at_once() {
-    with_cluster(2, |cluster| async move {
-        let client = cluster.client(0)?;
-        let mut request = micro("inside", "")?;
-        request.affinity = Some(Affinity {
-            hosts: vec![cluster.nodes()[0].name.clone()],
-            ..Affinity::default()
-        });
-        let vm = client.running(request).await?;
-        let answers = |vm: &plasmavmc_proto::api::Vm| vm.agent == "responding";
-        client.until_vm(&vm.id, "the agent to answer", BOOT, answers).await?;
+mod slow {
+    use super::*;
 
-        says(&cluster, &["status", "inside"], 0, "no systemd").await?;
-        says(&cluster, &["ensure", "inside"], 0, "no systemd").await?;
-        says(&cluster, &["info", "inside"], 0, "PlasmaVMC micro guest").await?;
-        says(&cluster, &["doctor", "inside"], 0, "answers").await?;
-        copies(&cluster).await?;
-        programs(&cluster).await?;
-        no_way_to_shut_down(&cluster, &client).await?;
-        silence(&cluster).await?;
-        let (reason, message) = refusal(&client).await?;
-        let is_helpful = message.contains("'plasmavmc guest ensure inside'");
-        ensure!(reason == "AGENT_SILENT" && is_helpful, "{reason}: {message}");
-        client.stop(&vm.id, true).await?;
-        says(&cluster, &["status", "inside"], 4, "switched off").await
-    });
+    #[test]
+    fn any_server_looks_into_a_guest_and_a_silent_agent_is_told_at_once() {
+        with_cluster(2, |cluster| async move {
+            let client = cluster.client(0)?;
+            let mut request = micro("inside", "")?;
+            request.affinity = Some(Affinity {
+                hosts: vec![cluster.nodes()[0].name.clone()],
+                ..Affinity::default()
+            });
+            let vm = client.running(request).await?;
+            let answers = |vm: &plasmavmc_proto::api::Vm| vm.agent == "responding";
+            client.until_vm(&vm.id, "the agent to answer", BOOT, answers).await?;
+
+            says(&cluster, &["status", "inside"], 0, "no systemd").await?;
+            says(&cluster, &["ensure", "inside"], 0, "no systemd").await?;
+            says(&cluster, &["info", "inside"], 0, "PlasmaVMC micro guest").await?;
+            says(&cluster, &["doctor", "inside"], 0, "answers").await?;
+            copies(&cluster).await?;
+            programs(&cluster).await?;
+            no_way_to_shut_down(&cluster, &client).await?;
+            silence(&cluster).await?;
+            let (reason, message) = refusal(&client).await?;
+            let is_helpful = message.contains("'plasmavmc guest ensure inside'");
+            ensure!(reason == "AGENT_SILENT" && is_helpful, "{reason}: {message}");
+            client.stop(&vm.id, true).await?;
+            says(&cluster, &["status", "inside"], 4, "switched off").await
+        });
+    }
 }

@@ -18,45 +18,6 @@ use super::{SOON, done};
 const CLEANED_WITHIN: Duration = Duration::from_secs(60);
 
 #[test]
-fn a_pull_goes_on_where_the_last_one_ended_and_a_forged_image_leaves_nothing() {
-    let names = ["slow-and-cancelled", "slow-and-killed", "forged"];
-    let cluster = HostedCluster::build_with_images(1, &offers(&names));
-    watched(cluster, &[], |cluster, _| async move {
-        let files = small_images(cluster.lab().directory(), &names)?;
-        let _publisher = Publisher::start(&files, PUBLISHER).await?;
-        let client = cluster.client(0)?;
-
-        let begun = pulled_in_part(&client, "slow-and-cancelled").await?;
-        let request = CancelOperationRequest { id: begun.id.clone() };
-        client.operations().cancel_operation(request).await?;
-        let ended = client.until_ended(&begun.id, SOON).await?;
-        ensure!(ended.state() == operation::State::Cancelled, "{ended:?}");
-        // From its beginning, it would be slow again.
-        done(&pulled(&client, "slow-and-cancelled").await?)?;
-
-        let begun = pulled_in_part(&client, "slow-and-killed").await?;
-        cluster.server(0).context("a server")?.kill();
-        cluster.serve(0, &[])?;
-        cluster.until_whole(0, 1).await?;
-        let ended = client.until_ended(&begun.id, SOON).await?;
-        let error = ended.error.clone().unwrap_or_default();
-        ensure!(error.reason == "HOST_LOST", "{ended:?}");
-        done(&pulled(&client, "slow-and-killed").await?)?;
-
-        let good = pool_of(&cluster, 0);
-        ensure!(good.len() == 2, "{good:?}");
-        std::fs::write(files.join("forged.qcow2"), "a trojan")?;
-        let ended = pulled(&client, "forged").await?;
-        let error = ended.error.clone().unwrap_or_default();
-        let is_named = error.reason == "WRONG_CHECKSUM" && error.message.contains("forged.qcow2");
-        ensure!(is_named, "{ended:?}");
-        let left = pool_of(&cluster, 0);
-        ensure!(left == good, "{left:?} and not {good:?}");
-        Ok(())
-    });
-}
-
-#[test]
 fn an_image_is_copied_to_the_host_of_a_vm_and_stays_there_as_long_as_the_vm() {
     let names = ["used", "unused"];
     let cluster = HostedCluster::build_with_images(2, &offers(&names));
@@ -156,4 +117,47 @@ async fn until_left(cluster: &HostedCluster, host: usize, files: &BTreeSet<Strin
 
 fn offers(names: &[&str]) -> String {
     names.iter().map(|name| offer(name, &format!("{name}.qcow2"))).collect()
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_pull_goes_on_where_the_last_one_ended_and_a_forged_image_leaves_nothing() {
+        let names = ["slow-and-cancelled", "slow-and-killed", "forged"];
+        let cluster = HostedCluster::build_with_images(1, &offers(&names));
+        watched(cluster, &[], |cluster, _| async move {
+            let files = small_images(cluster.lab().directory(), &names)?;
+            let _publisher = Publisher::start(&files, PUBLISHER).await?;
+            let client = cluster.client(0)?;
+
+            let begun = pulled_in_part(&client, "slow-and-cancelled").await?;
+            let request = CancelOperationRequest { id: begun.id.clone() };
+            client.operations().cancel_operation(request).await?;
+            let ended = client.until_ended(&begun.id, SOON).await?;
+            ensure!(ended.state() == operation::State::Cancelled, "{ended:?}");
+            // From its beginning, it would be slow again.
+            done(&pulled(&client, "slow-and-cancelled").await?)?;
+
+            let begun = pulled_in_part(&client, "slow-and-killed").await?;
+            cluster.server(0).context("a server")?.kill();
+            cluster.serve(0, &[])?;
+            cluster.until_whole(0, 1).await?;
+            let ended = client.until_ended(&begun.id, SOON).await?;
+            let error = ended.error.clone().unwrap_or_default();
+            ensure!(error.reason == "HOST_LOST", "{ended:?}");
+            done(&pulled(&client, "slow-and-killed").await?)?;
+
+            let good = pool_of(&cluster, 0);
+            ensure!(good.len() == 2, "{good:?}");
+            std::fs::write(files.join("forged.qcow2"), "a trojan")?;
+            let ended = pulled(&client, "forged").await?;
+            let error = ended.error.clone().unwrap_or_default();
+            let is_named = error.reason == "WRONG_CHECKSUM" && error.message.contains("forged.qcow2");
+            ensure!(is_named, "{ended:?}");
+            let left = pool_of(&cluster, 0);
+            ensure!(left == good, "{left:?} and not {good:?}");
+            Ok(())
+        });
+    }
 }

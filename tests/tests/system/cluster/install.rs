@@ -103,46 +103,50 @@ async fn until_left(cluster: &Cluster, images: &BTreeSet<String>) -> Result<()> 
     .await
 }
 
-#[test]
-fn an_empty_disk_is_installed_from_an_iso_image_and_boots_by_itself_afterwards() {
-    with_cluster(2, |cluster| async move {
-        let directory = tempfile::tempdir()?;
-        for name in ["installer", "drivers"] {
-            let file = directory.path().join(format!("{name}.iso"));
-            std::fs::write(&file, installer(name))?;
-            typed(&cluster, &format!("image import {}", file.display())).await?;
-        }
-        // The same file may be sent again, but not another one of the same name.
-        let file = directory.path().join("drivers.iso");
-        typed(&cluster, &format!("image import {}", file.display())).await?;
-        std::fs::write(&file, installer("others"))?;
-        let refused = typed(&cluster, &format!("image import {}", file.display())).await;
-        let refused = format!("{:#}", refused.err().context("it replaces the image")?);
-        ensure!(refused.contains("--replace"), "{refused}");
-        // One of the two hosts has to copy the image first.
-        let create = "vm create old --vcpus 1 --memory 64M --agent none --nic user --host h2";
-        typed(&cluster, &format!("{create} --disk size=8M --iso installer")).await?;
-        until("the installer", BOOT, async || says(&cluster, "installs").await).await?;
-        typed(&cluster, "vm reset old").await?;
-        until("the system", BOOT, async || says(&cluster, "installed").await).await?;
+mod slow {
+    use super::*;
 
-        let vm = cluster.client(0)?.get("old").await?;
-        let qemu = only_qemu(&cluster, &vm)?;
-        let first = opened(qemu)?;
-        let said = typed(&cluster, "vm update old --iso drivers").await?;
-        ensure!(!said.contains("next start"), "{said}");
-        let second = opened(qemu)?;
-        ensure!(
-            first.len() == 1 && second.len() == 1 && first != second,
-            "{first:?} {second:?}"
-        );
-        for name in ["installer", "drivers"] {
-            typed(&cluster, &format!("image delete {name}")).await?;
-        }
-        until_left(&cluster, &second).await?;
-        let said = typed(&cluster, "vm update old --eject cd0").await?;
-        ensure!(!said.contains("next start"), "{said}");
-        ensure!(opened(qemu)?.is_empty(), "the disc is still in its drive");
-        until_left(&cluster, &BTreeSet::new()).await
-    });
+    #[test]
+    fn an_empty_disk_is_installed_from_an_iso_image_and_boots_by_itself_afterwards() {
+        with_cluster(2, |cluster| async move {
+            let directory = tempfile::tempdir()?;
+            for name in ["installer", "drivers"] {
+                let file = directory.path().join(format!("{name}.iso"));
+                std::fs::write(&file, installer(name))?;
+                typed(&cluster, &format!("image import {}", file.display())).await?;
+            }
+            // The same file may be sent again, but not another one of the same name.
+            let file = directory.path().join("drivers.iso");
+            typed(&cluster, &format!("image import {}", file.display())).await?;
+            std::fs::write(&file, installer("others"))?;
+            let refused = typed(&cluster, &format!("image import {}", file.display())).await;
+            let refused = format!("{:#}", refused.err().context("it replaces the image")?);
+            ensure!(refused.contains("--replace"), "{refused}");
+            // One of the two hosts has to copy the image first.
+            let create = "vm create old --vcpus 1 --memory 64M --agent none --nic user --host h2";
+            typed(&cluster, &format!("{create} --disk size=8M --iso installer")).await?;
+            until("the installer", BOOT, async || says(&cluster, "installs").await).await?;
+            typed(&cluster, "vm reset old").await?;
+            until("the system", BOOT, async || says(&cluster, "installed").await).await?;
+
+            let vm = cluster.client(0)?.get("old").await?;
+            let qemu = only_qemu(&cluster, &vm)?;
+            let first = opened(qemu)?;
+            let said = typed(&cluster, "vm update old --iso drivers").await?;
+            ensure!(!said.contains("next start"), "{said}");
+            let second = opened(qemu)?;
+            ensure!(
+                first.len() == 1 && second.len() == 1 && first != second,
+                "{first:?} {second:?}"
+            );
+            for name in ["installer", "drivers"] {
+                typed(&cluster, &format!("image delete {name}")).await?;
+            }
+            until_left(&cluster, &second).await?;
+            let said = typed(&cluster, "vm update old --eject cd0").await?;
+            ensure!(!said.contains("next start"), "{said}");
+            ensure!(opened(qemu)?.is_empty(), "the disc is still in its drive");
+            until_left(&cluster, &BTreeSet::new()).await
+        });
+    }
 }

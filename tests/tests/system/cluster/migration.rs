@@ -7,7 +7,6 @@ use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
 use plasmavmc_proto::api::{CancelOperationRequest, Vm, operation, vm::State};
-use plasmavmc_tests::cluster::ha::migration::torture::{self, Options};
 use plasmavmc_tests::cluster::ha::migration::{Disks, Guest, HOSTS, SETTLES, begin, form, qemus_of};
 use plasmavmc_tests::cluster::ha::replicas::hosts_of;
 use plasmavmc_tests::cluster::{HostedCluster, in_network, until};
@@ -38,128 +37,6 @@ async fn create(cluster: &HostedCluster, name: &str, more: &str) -> Result<Vm> {
     let line = format!("vm create {name} --vcpus 1 --memory 128M --agent none --prefer-host h1 {more}");
     typed(cluster, &line, true, "").await?;
     cluster.client(0)?.until_state(name, State::Running, SETTLES).await
-}
-
-#[test]
-fn guests_keep_their_data_and_connections_also_if_a_server_dies_at_any_step() {
-    let report = torture::run(&Options {
-        migrations: 0,
-        faults: 0,
-        memory_mb: 256,
-        seed: 1,
-        quick: true,
-    });
-    let report = report.unwrap();
-    assert!(report.is_success() && report.crashes == 0, "{report:#?}");
-    assert_eq!((report.migrations, report.faults), (9, 11));
-}
-
-#[test]
-fn a_migration_can_be_followed_and_cancelled_and_gives_way_to_a_forced_stop() {
-    on_three(async |cluster| {
-        let client = cluster.client(0)?;
-        let mut guest = Guest::start(cluster, 0, Disks::Local, 256).await?;
-        let (vm, name) = (guest.vm.clone(), guest.vm.name.clone());
-        let to = (cluster.host_called(&vm.host)? + 1) % HOSTS;
-        let slowly = async || {
-            let operation = begin(&client, &vm.id, cluster.name(to), 1).await?;
-            until("progress", SETTLES, async || {
-                let seen = client.operation(&operation.id).await?;
-                ensure!(seen.step.contains("MiB sent"), "{seen:?}");
-                Ok(())
-            })
-            .await?;
-            anyhow::Ok(operation.id)
-        };
-        let id = slowly().await?;
-        for line in [format!("vm migrate {name}"), format!("vm pause {name}")] {
-            typed(cluster, &line, false, "under way").await?;
-        }
-        typed(
-            cluster,
-            &format!("vm update {name} --size 32M"),
-            false,
-            "is being migrated",
-        )
-        .await?;
-        let cancelled = client
-            .operations()
-            .cancel_operation(CancelOperationRequest { id })
-            .await?;
-        ensure!(cancelled.get_ref().state() == operation::State::Cancelled);
-        guest.settle(cluster).await?;
-        guest.check().await?;
-        guest.until_nothing_is_left(cluster).await?;
-        ensure!(guest.vm.pid == vm.pid, "{:?}", guest.vm);
-
-        let id = slowly().await?;
-        client.stop(&vm.id, true).await?;
-        ensure!(client.until_ended(&id, SETTLES).await?.state() == operation::State::Failed);
-        until("both QEMUs to end", SETTLES, async || {
-            ensure!((0..HOSTS).all(|host| qemus_of(cluster, host, &vm.id).is_empty()));
-            Ok(())
-        })
-        .await?;
-        guest.until_nothing_is_left(cluster).await?;
-        typed(cluster, &format!("vm migrate {name}"), false, "start it first")
-            .await
-            .map(drop)
-    });
-}
-
-#[test]
-fn a_drain_moves_what_can_move_and_says_why_the_rest_stays() {
-    on_three(async |cluster| {
-        let shared = "--disk pool=shared,size=8M";
-        let local = "--disk pool=default,size=8M --copies 1";
-        let moving = [
-            ("diskless", String::new()),
-            ("uefi-shared", format!("{shared} --uefi")),
-            ("local", local.to_owned()),
-            (
-                "plugged",
-                format!("{shared} {shared},bus=virtio-scsi {shared},bus=virtio-scsi"),
-            ),
-        ];
-        for (name, more) in &moving {
-            create(cluster, name, more).await?;
-        }
-        // Its devices are no longer where a start would put them.
-        typed(cluster, &format!("vm update plugged {shared} --nic user"), true, "").await?;
-        create(cluster, "changed", local).await?;
-        typed(
-            cluster,
-            "vm update changed --set disks[disk0].cache=writethrough",
-            true,
-            "",
-        )
-        .await?;
-        create(cluster, "bound", "--host h1").await?;
-        create(cluster, "sata", "--disk pool=default,size=8M,bus=sata").await?;
-        create(cluster, "paused", "").await?;
-        typed(cluster, "vm pause paused", true, "").await?;
-
-        typed(cluster, "vm migrate diskless h1", false, "is on h1 already").await?;
-        typed(cluster, "vm migrate diskless h9", false, "h9").await?;
-        typed(cluster, "host drain h3", true, "draining").await?;
-        typed(cluster, "vm migrate diskless h3", false, "h3: it is being drained").await?;
-
-        let said = typed(cluster, "host drain h1", false, "still has 4 VMs").await?;
-        for why in [
-            "the VM is bound to h1",
-            "on the bus virtio_blk",
-            "resume it first",
-            "restart it first",
-        ] {
-            ensure!(said.contains(why), "{said}");
-        }
-        typed(cluster, "host activate h3", true, "").await?;
-        for (name, _) in moving {
-            ensure!(said.contains(&format!("{name}: it runs on h2")), "{said}");
-            typed(cluster, &format!("vm migrate {name} h3"), true, "it runs on h3").await?;
-        }
-        Ok(())
-    });
 }
 
 #[test]
@@ -233,76 +110,6 @@ fn hosts_with_different_processors_exchange_vms_and_balance_themselves() {
 }
 
 #[test]
-fn a_vm_stays_if_its_disk_does_not_fit_at_the_destination() {
-    const DATA_MB: usize = 700;
-    let cluster = HostedCluster::build_with(HOSTS, DiskPlan::Limited { mib: 1024 }).unwrap();
-    let outcome = cluster.run(async || {
-        let cluster = &cluster;
-        cluster.form().await?;
-        let vm = create(
-            cluster,
-            "large",
-            &format!("--disk pool=default,size={DATA_MB}M,format=raw --copies 1"),
-        )
-        .await?;
-        let files = |host| -> Result<Vec<PathBuf>> {
-            let all = std::fs::read_dir(cluster.own_pool(host))?.flatten();
-            let names = all.filter(|it| {
-                it.file_name()
-                    .to_str()
-                    .is_some_and(|it| it.ends_with(&vm.id) && !it.starts_with('.'))
-            });
-            Ok(names.map(|it| it.path()).collect())
-        };
-        let data = vec![1; DATA_MB << 20];
-        File::options().write(true).open(&files(0)?[0])?.write_all(&data)?;
-        std::fs::write(cluster.own_pool(1).join("ballast"), &data)?;
-        typed(cluster, "vm migrate large h2", false, "too little space").await?;
-        until("the empty copy to be deleted", SETTLES, async || {
-            ensure!(files(1)?.is_empty());
-            Ok(())
-        })
-        .await?;
-        let stays = cluster.client(0)?.get(&vm.id).await?;
-        ensure!((stays.state(), stays.pid) == (State::Running, vm.pid), "{stays:?}");
-        typed(cluster, "vm migrate large h3", true, "it runs on h3").await
-    });
-    outcome.unwrap();
-}
-
-#[test]
-fn a_cold_move_restarts_a_vm_where_its_disks_are_and_stops_none_in_vain() {
-    on_three(async |cluster| {
-        let client = cluster.client(0)?;
-        let mut guest = Guest::start(cluster, 0, Disks::Replicated, 256).await?;
-        let before = guest.vm.clone();
-        let (from, replica) = hosts_of(cluster, &before)?;
-        let third = cluster.name(HOSTS - from - replica);
-        typed(
-            cluster,
-            &format!("vm migrate guest-0 {third} --cold"),
-            false,
-            "copies no disks",
-        )
-        .await?;
-        guest.check().await?;
-
-        typed(cluster, "vm migrate guest-0 --cold", true, "runs again").await?;
-        guest.settle(cluster).await?;
-        ensure!(guest.vm.host == cluster.name(replica) && guest.journal.said().boots == 2);
-
-        client.stop(&before.id, false).await?;
-        typed(cluster, &format!("vm migrate guest-0 {} --cold", before.host), true, "").await?;
-        let off = client.get(&before.id).await?;
-        ensure!((off.state(), &off.host) == (State::Stopped, &before.host), "{off:?}");
-        client.start(&before.id).await?;
-        guest.settle(cluster).await?;
-        ensure!(guest.vm.host == before.host, "{:?}", guest.vm);
-        Ok(())
-    });
-}
-
-#[test]
 fn a_connection_between_guests_of_a_private_network_follows_the_one_that_moves() {
     on_three(async |cluster| {
         let client = cluster.client(0)?;
@@ -343,38 +150,6 @@ fn a_connection_between_guests_of_a_private_network_follows_the_one_that_moves()
 }
 
 #[test]
-fn uefi_variables_in_a_local_pool_move_with_their_vm() {
-    on_three(async |cluster| {
-        let vm = create(cluster, "win", "--disk pool=default,size=8M --uefi").await?;
-        let name = Volume::uefi_vars_file(vm.id.parse()?);
-        // The firmware writes its boot entries when it runs for the first time. Variables are named in UTF-16.
-        let entry: Vec<u8> = "BootOrder".bytes().flat_map(|letter| [letter, 0]).collect();
-        let has_entries = |host| {
-            let vars = std::fs::read(cluster.own_pool(host).join(&name));
-            vars.is_ok_and(|vars| vars.windows(entry.len()).any(|part| part == entry))
-        };
-        let from = cluster.host_called(&vm.host)?;
-        until("boot entries", SETTLES, async || {
-            has_entries(from).then_some(()).ok_or("none")
-        })
-        .await?;
-        let to = (from + 1) % HOSTS;
-        typed(
-            cluster,
-            &format!("vm migrate win {}", cluster.name(to)),
-            true,
-            "it runs on",
-        )
-        .await?;
-        ensure!(has_entries(to), "the boot entries are lost");
-        until("the old ones to be deleted", SETTLES, async || {
-            (!has_entries(from)).then_some(()).ok_or("there")
-        })
-        .await
-    });
-}
-
-#[test]
 fn a_vm_stays_if_the_destination_cannot_take_its_disks() {
     on_three(async |cluster| {
         let vm = create(cluster, "db", "--disk pool=default,size=8M --copies 1").await?;
@@ -386,4 +161,218 @@ fn a_vm_stays_if_the_destination_cannot_take_its_disks() {
             .await
             .map(drop)
     });
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_migration_can_be_followed_and_cancelled_and_gives_way_to_a_forced_stop() {
+        on_three(async |cluster| {
+            let client = cluster.client(0)?;
+            let mut guest = Guest::start(cluster, 0, Disks::Local, 256).await?;
+            let (vm, name) = (guest.vm.clone(), guest.vm.name.clone());
+            let to = (cluster.host_called(&vm.host)? + 1) % HOSTS;
+            let slowly = async || {
+                let operation = begin(&client, &vm.id, cluster.name(to), 1).await?;
+                until("progress", SETTLES, async || {
+                    let seen = client.operation(&operation.id).await?;
+                    ensure!(seen.step.contains("MiB sent"), "{seen:?}");
+                    Ok(())
+                })
+                .await?;
+                anyhow::Ok(operation.id)
+            };
+            let id = slowly().await?;
+            for line in [format!("vm migrate {name}"), format!("vm pause {name}")] {
+                typed(cluster, &line, false, "under way").await?;
+            }
+            typed(
+                cluster,
+                &format!("vm update {name} --size 32M"),
+                false,
+                "is being migrated",
+            )
+            .await?;
+            let cancelled = client
+                .operations()
+                .cancel_operation(CancelOperationRequest { id })
+                .await?;
+            ensure!(cancelled.get_ref().state() == operation::State::Cancelled);
+            guest.settle(cluster).await?;
+            guest.check().await?;
+            guest.until_nothing_is_left(cluster).await?;
+            ensure!(guest.vm.pid == vm.pid, "{:?}", guest.vm);
+
+            let id = slowly().await?;
+            client.stop(&vm.id, true).await?;
+            ensure!(client.until_ended(&id, SETTLES).await?.state() == operation::State::Failed);
+            until("both QEMUs to end", SETTLES, async || {
+                ensure!((0..HOSTS).all(|host| qemus_of(cluster, host, &vm.id).is_empty()));
+                Ok(())
+            })
+            .await?;
+            guest.until_nothing_is_left(cluster).await?;
+            typed(cluster, &format!("vm migrate {name}"), false, "start it first")
+                .await
+                .map(drop)
+        });
+    }
+
+    #[test]
+    fn a_drain_moves_what_can_move_and_says_why_the_rest_stays() {
+        on_three(async |cluster| {
+            let shared = "--disk pool=shared,size=8M";
+            let local = "--disk pool=default,size=8M --copies 1";
+            let moving = [
+                ("diskless", String::new()),
+                ("uefi-shared", format!("{shared} --uefi")),
+                ("local", local.to_owned()),
+                (
+                    "plugged",
+                    format!("{shared} {shared},bus=virtio-scsi {shared},bus=virtio-scsi"),
+                ),
+            ];
+            for (name, more) in &moving {
+                create(cluster, name, more).await?;
+            }
+            // Its devices are no longer where a start would put them.
+            typed(cluster, &format!("vm update plugged {shared} --nic user"), true, "").await?;
+            create(cluster, "changed", local).await?;
+            typed(
+                cluster,
+                "vm update changed --set disks[disk0].cache=writethrough",
+                true,
+                "",
+            )
+            .await?;
+            create(cluster, "bound", "--host h1").await?;
+            create(cluster, "sata", "--disk pool=default,size=8M,bus=sata").await?;
+            create(cluster, "paused", "").await?;
+            typed(cluster, "vm pause paused", true, "").await?;
+
+            typed(cluster, "vm migrate diskless h1", false, "is on h1 already").await?;
+            typed(cluster, "vm migrate diskless h9", false, "h9").await?;
+            typed(cluster, "host drain h3", true, "draining").await?;
+            typed(cluster, "vm migrate diskless h3", false, "h3: it is being drained").await?;
+
+            let said = typed(cluster, "host drain h1", false, "still has 4 VMs").await?;
+            for why in [
+                "the VM is bound to h1",
+                "on the bus virtio_blk",
+                "resume it first",
+                "restart it first",
+            ] {
+                ensure!(said.contains(why), "{said}");
+            }
+            typed(cluster, "host activate h3", true, "").await?;
+            for (name, _) in moving {
+                ensure!(said.contains(&format!("{name}: it runs on h2")), "{said}");
+                typed(cluster, &format!("vm migrate {name} h3"), true, "it runs on h3").await?;
+            }
+            Ok(())
+        });
+    }
+
+    #[test]
+    fn a_vm_stays_if_its_disk_does_not_fit_at_the_destination() {
+        const DATA_MB: usize = 700;
+        let cluster = HostedCluster::build_with(HOSTS, DiskPlan::Limited { mib: 1024 }).unwrap();
+        let outcome = cluster.run(async || {
+            let cluster = &cluster;
+            cluster.form().await?;
+            let vm = create(
+                cluster,
+                "large",
+                &format!("--disk pool=default,size={DATA_MB}M,format=raw --copies 1"),
+            )
+            .await?;
+            let files = |host| -> Result<Vec<PathBuf>> {
+                let all = std::fs::read_dir(cluster.own_pool(host))?.flatten();
+                let names = all.filter(|it| {
+                    it.file_name()
+                        .to_str()
+                        .is_some_and(|it| it.ends_with(&vm.id) && !it.starts_with('.'))
+                });
+                Ok(names.map(|it| it.path()).collect())
+            };
+            let data = vec![1; DATA_MB << 20];
+            File::options().write(true).open(&files(0)?[0])?.write_all(&data)?;
+            std::fs::write(cluster.own_pool(1).join("ballast"), &data)?;
+            typed(cluster, "vm migrate large h2", false, "too little space").await?;
+            until("the empty copy to be deleted", SETTLES, async || {
+                ensure!(files(1)?.is_empty());
+                Ok(())
+            })
+            .await?;
+            let stays = cluster.client(0)?.get(&vm.id).await?;
+            ensure!((stays.state(), stays.pid) == (State::Running, vm.pid), "{stays:?}");
+            typed(cluster, "vm migrate large h3", true, "it runs on h3").await
+        });
+        outcome.unwrap();
+    }
+
+    #[test]
+    fn a_cold_move_restarts_a_vm_where_its_disks_are_and_stops_none_in_vain() {
+        on_three(async |cluster| {
+            let client = cluster.client(0)?;
+            let mut guest = Guest::start(cluster, 0, Disks::Replicated, 256).await?;
+            let before = guest.vm.clone();
+            let (from, replica) = hosts_of(cluster, &before)?;
+            let third = cluster.name(HOSTS - from - replica);
+            typed(
+                cluster,
+                &format!("vm migrate guest-0 {third} --cold"),
+                false,
+                "copies no disks",
+            )
+            .await?;
+            guest.check().await?;
+
+            typed(cluster, "vm migrate guest-0 --cold", true, "runs again").await?;
+            guest.settle(cluster).await?;
+            ensure!(guest.vm.host == cluster.name(replica) && guest.journal.said().boots == 2);
+
+            client.stop(&before.id, false).await?;
+            typed(cluster, &format!("vm migrate guest-0 {} --cold", before.host), true, "").await?;
+            let off = client.get(&before.id).await?;
+            ensure!((off.state(), &off.host) == (State::Stopped, &before.host), "{off:?}");
+            client.start(&before.id).await?;
+            guest.settle(cluster).await?;
+            ensure!(guest.vm.host == before.host, "{:?}", guest.vm);
+            Ok(())
+        });
+    }
+
+    #[test]
+    fn uefi_variables_in_a_local_pool_move_with_their_vm() {
+        on_three(async |cluster| {
+            let vm = create(cluster, "win", "--disk pool=default,size=8M --uefi").await?;
+            let name = Volume::uefi_vars_file(vm.id.parse()?);
+            // The firmware writes its boot entries when it runs for the first time. Variables are named in UTF-16.
+            let entry: Vec<u8> = "BootOrder".bytes().flat_map(|letter| [letter, 0]).collect();
+            let has_entries = |host| {
+                let vars = std::fs::read(cluster.own_pool(host).join(&name));
+                vars.is_ok_and(|vars| vars.windows(entry.len()).any(|part| part == entry))
+            };
+            let from = cluster.host_called(&vm.host)?;
+            until("boot entries", SETTLES, async || {
+                has_entries(from).then_some(()).ok_or("none")
+            })
+            .await?;
+            let to = (from + 1) % HOSTS;
+            typed(
+                cluster,
+                &format!("vm migrate win {}", cluster.name(to)),
+                true,
+                "it runs on",
+            )
+            .await?;
+            ensure!(has_entries(to), "the boot entries are lost");
+            until("the old ones to be deleted", SETTLES, async || {
+                (!has_entries(from)).then_some(()).ok_or("there")
+            })
+            .await
+        });
+    }
 }

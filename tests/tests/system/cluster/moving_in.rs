@@ -135,11 +135,15 @@ cp out/libvirt.xml thief.ovf; refuses 'neither OVF' plasmavmc import file thief.
 comes flat out/libvirt.xml; [[ $(plasmavmc vm get flat | grep '^id') == "$id" ]]
 "#;
 
-#[test]
-fn vms_come_from_ova_files_disks_and_libvirt_and_bring_no_other_file_along() {
-    with(HostedCluster::build(1), async |cluster| {
-        let ovf = include_str!("../../../../plasmavmc-cli/src/import/tests/vmware.ovf");
-        std::fs::write(cluster.lab().directory().join("shop.ovf"), ovf)?;
-        script(cluster, 0, FILES).await.map(drop)
-    });
+mod slow {
+    use super::*;
+
+    #[test]
+    fn vms_come_from_ova_files_disks_and_libvirt_and_bring_no_other_file_along() {
+        with(HostedCluster::build(1), async |cluster| {
+            let ovf = include_str!("../../../../plasmavmc-cli/src/import/tests/vmware.ovf");
+            std::fs::write(cluster.lab().directory().join("shop.ovf"), ovf)?;
+            script(cluster, 0, FILES).await.map(drop)
+        });
+    }
 }

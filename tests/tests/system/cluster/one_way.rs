@@ -17,21 +17,25 @@ fn one_way(is_leader: bool, cut: fn(&Lab, usize) -> Result<(), LabError>) {
 }
 
 #[test]
-fn a_host_that_hears_nothing_freezes_and_loses_what_was_moved() {
-    one_way(false, Lab::deafen);
-}
-
-#[test]
-fn a_host_that_nobody_hears_freezes_and_loses_what_was_moved() {
-    one_way(false, Lab::mute);
-}
-
-#[test]
 fn a_leader_that_hears_nothing_freezes_and_loses_what_was_moved() {
     one_way(true, Lab::deafen);
 }
 
-#[test]
-fn a_leader_that_nobody_hears_freezes_and_loses_what_was_moved() {
-    one_way(true, Lab::mute);
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_host_that_hears_nothing_freezes_and_loses_what_was_moved() {
+        one_way(false, Lab::deafen);
+    }
+
+    #[test]
+    fn a_host_that_nobody_hears_freezes_and_loses_what_was_moved() {
+        one_way(false, Lab::mute);
+    }
+
+    #[test]
+    fn a_leader_that_nobody_hears_freezes_and_loses_what_was_moved() {
+        one_way(true, Lab::mute);
+    }
 }

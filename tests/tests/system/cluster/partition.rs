@@ -9,18 +9,6 @@ use tonic::Code;
 
 use super::{SOON, done};
 
-#[test]
-fn a_host_that_is_cut_off_keeps_its_vms_and_comes_back() {
-    let cluster = HostedCluster::build(3).unwrap();
-    let outcome = cluster.run(async || {
-        cluster.form().await?;
-        cut_off_and_back(&cluster).await
-    });
-    if let Err(error) = outcome {
-        panic!("{error:?}");
-    }
-}
-
 async fn cut_off_and_back(cluster: &HostedCluster) -> Result<()> {
     let asked = cluster.client(0)?;
     let mut request = bare("islander");
@@ -74,4 +62,20 @@ async fn running_despite(client: &Client) -> Result<plasmavmc_proto::api::Vm> {
     })
     .await?;
     client.until_state(&created.id, State::Running, SOON).await
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_host_that_is_cut_off_keeps_its_vms_and_comes_back() {
+        let cluster = HostedCluster::build(3).unwrap();
+        let outcome = cluster.run(async || {
+            cluster.form().await?;
+            cut_off_and_back(&cluster).await
+        });
+        if let Err(error) = outcome {
+            panic!("{error:?}");
+        }
+    }
 }

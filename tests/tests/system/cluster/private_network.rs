@@ -78,41 +78,6 @@ fn a_restarted_server_removes_networks_that_no_vm_on_its_host_needs_any_more() {
     });
 }
 
-#[test]
-fn a_guest_that_takes_the_addresses_of_another_one_is_cut_off_until_it_has_its_own_again() {
-    on_hosts(1, |cluster, _| async move {
-        let client = cluster.client(0)?;
-        let (victim, thief) = ("10.90.1.20", "10.90.1.21");
-        let request = in_network("victim", cluster.name(0), ("private", victim), ":")?;
-        let card = client.running(request).await?.spec.unwrap_or_default().nics.pop();
-        let mac = card.context("the victim has no card")?.mac;
-        let request = in_network(
-            "thief",
-            cluster.name(0),
-            ("private", thief),
-            &steals(thief, victim, &mac),
-        )?;
-        client.running(request).await?;
-
-        let boot = until("the victim to answer", BOOT, async || page(&client, "victim", "").await).await?;
-        let reached_as = until("the thief to be itself again", BOOT, async || {
-            let reached_as = page(&client, "thief", "reached-as").await?;
-            ensure!(reached_as.ends_with("itself\n"), "{reached_as:?}");
-            anyhow::Ok(reached_as)
-        })
-        .await?;
-        ensure!(
-            reached_as == "itself\n",
-            "the thief has reached the gateway as {reached_as:?}"
-        );
-        ensure!(
-            page(&client, "victim", "").await? == boot,
-            "another guest answers as the victim"
-        );
-        Ok(())
-    });
-}
-
 /// Asks another guest for the id of its boot until it answers, and serves the answer as `heard`. If it asked in vain,
 /// it serves `asked`.
 fn asks(other: &str) -> String {
@@ -156,4 +121,43 @@ async fn page(client: &Client, guest: &str, path: &str) -> Result<String> {
     let (head, content) = text.split_once("\r\n\r\n").context("no page")?;
     ensure!(head.contains(" 200 "), "{guest} has no page {path:?}: {head}");
     Ok(content.to_owned())
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_guest_that_takes_the_addresses_of_another_one_is_cut_off_until_it_has_its_own_again() {
+        on_hosts(1, |cluster, _| async move {
+            let client = cluster.client(0)?;
+            let (victim, thief) = ("10.90.1.20", "10.90.1.21");
+            let request = in_network("victim", cluster.name(0), ("private", victim), ":")?;
+            let card = client.running(request).await?.spec.unwrap_or_default().nics.pop();
+            let mac = card.context("the victim has no card")?.mac;
+            let request = in_network(
+                "thief",
+                cluster.name(0),
+                ("private", thief),
+                &steals(thief, victim, &mac),
+            )?;
+            client.running(request).await?;
+
+            let boot = until("the victim to answer", BOOT, async || page(&client, "victim", "").await).await?;
+            let reached_as = until("the thief to be itself again", BOOT, async || {
+                let reached_as = page(&client, "thief", "reached-as").await?;
+                ensure!(reached_as.ends_with("itself\n"), "{reached_as:?}");
+                anyhow::Ok(reached_as)
+            })
+            .await?;
+            ensure!(
+                reached_as == "itself\n",
+                "the thief has reached the gateway as {reached_as:?}"
+            );
+            ensure!(
+                page(&client, "victim", "").await? == boot,
+                "another guest answers as the victim"
+            );
+            Ok(())
+        });
+    }
 }

@@ -40,33 +40,6 @@ fn a_killed_qemu_is_told_at_once_and_started_again() {
     });
 }
 
-#[test]
-fn a_crash_loop_ends_in_failed_with_the_reason_and_a_start_begins_anew() {
-    with_cluster(1, |cluster| async move {
-        let client = cluster.client(0)?;
-        let mut request = bare("doomed");
-        request.restart = Some(RestartPolicy {
-            never: false,
-            tries: 2,
-            window_s: 600,
-        });
-        let vm = client.running(request).await?;
-        let failed = crash_until_failed(&cluster, &client, &vm).await?;
-        ensure!(!failed.reason.is_empty(), "it does not say why: {failed:?}");
-        ensure!(cluster.site().qemus_of(&vm.id).is_empty(), "a failed VM runs");
-        let explained = client
-            .vms()
-            .explain_vm(plasmavmc_proto::api::ExplainVmRequest { id: vm.id.clone() })
-            .await?
-            .into_inner();
-        ensure!(!explained.summary.is_empty(), "{explained:?}");
-        done(&client.start(&vm.id).await?)?;
-        client.until_state(&vm.id, State::Running, SOON).await?;
-        done(&client.delete(&vm.id, true).await?)?;
-        cluster.until_no_debris(&client, SOON).await
-    });
-}
-
 async fn crash_until_failed(cluster: &Cluster, client: &Client, vm: &Vm) -> Result<Vm> {
     let mut crashes = 0;
     let mut last = vm.pid;
@@ -95,4 +68,35 @@ fn kill(pid: i32) -> Result<Instant> {
     let killed = Instant::now();
     kill_process(Pid::from_raw(pid).context("a pid")?, Signal::KILL)?;
     Ok(killed)
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_crash_loop_ends_in_failed_with_the_reason_and_a_start_begins_anew() {
+        with_cluster(1, |cluster| async move {
+            let client = cluster.client(0)?;
+            let mut request = bare("doomed");
+            request.restart = Some(RestartPolicy {
+                never: false,
+                tries: 2,
+                window_s: 600,
+            });
+            let vm = client.running(request).await?;
+            let failed = crash_until_failed(&cluster, &client, &vm).await?;
+            ensure!(!failed.reason.is_empty(), "it does not say why: {failed:?}");
+            ensure!(cluster.site().qemus_of(&vm.id).is_empty(), "a failed VM runs");
+            let explained = client
+                .vms()
+                .explain_vm(plasmavmc_proto::api::ExplainVmRequest { id: vm.id.clone() })
+                .await?
+                .into_inner();
+            ensure!(!explained.summary.is_empty(), "{explained:?}");
+            done(&client.start(&vm.id).await?)?;
+            client.until_state(&vm.id, State::Running, SOON).await?;
+            done(&client.delete(&vm.id, true).await?)?;
+            cluster.until_no_debris(&client, SOON).await
+        });
+    }
 }

@@ -67,43 +67,6 @@ fn one_member_goes_on_when_the_others_are_lost_for_good() {
     });
 }
 
-/// All members are lost with their stores. The cluster continues from a backup; later changes are lost.
-#[test]
-fn a_backup_goes_on_when_every_member_is_lost() {
-    with_cluster(3, |cluster| async move {
-        let [left, lost, other] = cluster.nodes() else {
-            anyhow::bail!("not three");
-        };
-        let client = left.client()?;
-        let kept = vm_on(&cluster, left, "kept").await?;
-        let stranded = vm_on(&cluster, lost, "stranded").await?;
-        let before = client.status().await?.cluster_id;
-        let file = cluster.site().directory().join("store.backup");
-        left.back_up(cluster.programs(), &file)?;
-        let later = vm_on(&cluster, left, "later").await?;
-        for node in [left, lost, other] {
-            switch_off(&cluster, node)?;
-        }
-        let backup = ["--backup", file.to_str().context("a plain path")?];
-        refused(&cluster, left, &backup, "holds a store already")?;
-        std::fs::remove_dir_all(left.dir().join("chainfire"))?;
-        refused(&cluster, left, &backup, "nothing was changed")?;
-        let spoilt = cluster.site().directory().join("spoilt.backup");
-        let mut bytes = std::fs::read(&file)?;
-        let middle = bytes.len() / 2;
-        bytes[middle] ^= 1;
-        std::fs::write(&spoilt, bytes)?;
-        let from_spoilt = ["--backup", spoilt.to_str().context("a plain path")?, ACCEPT];
-        refused(&cluster, left, &from_spoilt, "spoilt.backup")?;
-        let (is_done, said) = left.recover(cluster.programs(), &[backup[0], backup[1], ACCEPT])?;
-        ensure!(is_done && said.contains("plasmavmc cluster remove h2 --dead"), "{said}");
-        goes_on_anew(&cluster, left, &before, &kept).await?;
-        let gone = client.get(&later.id).await.unwrap_err();
-        ensure!(gone.code() == tonic::Code::NotFound, "{gone:?}");
-        confirmed_off_it_moves(&cluster, left, lost, &stranded).await
-    });
-}
-
 /// One member forms a new cluster, and the VMs that it knew to run on it run there again.
 async fn goes_on_anew(cluster: &Cluster, left: &Node, before: &str, kept: &Vm) -> Result<()> {
     cluster.restart(left, &[])?;
@@ -157,4 +120,45 @@ async fn confirmed_off_it_moves(cluster: &Cluster, left: &Node, lost: &Node, str
     ensure!(moved.host == left.name && moved.incarnation > RECOVERED, "{moved:?}");
     only_qemu(cluster, &moved)?;
     Ok(())
+}
+
+mod slow {
+    use super::*;
+
+    /// All members are lost with their stores. The cluster continues from a backup; later changes are lost.
+    #[test]
+    fn a_backup_goes_on_when_every_member_is_lost() {
+        with_cluster(3, |cluster| async move {
+            let [left, lost, other] = cluster.nodes() else {
+                anyhow::bail!("not three");
+            };
+            let client = left.client()?;
+            let kept = vm_on(&cluster, left, "kept").await?;
+            let stranded = vm_on(&cluster, lost, "stranded").await?;
+            let before = client.status().await?.cluster_id;
+            let file = cluster.site().directory().join("store.backup");
+            left.back_up(cluster.programs(), &file)?;
+            let later = vm_on(&cluster, left, "later").await?;
+            for node in [left, lost, other] {
+                switch_off(&cluster, node)?;
+            }
+            let backup = ["--backup", file.to_str().context("a plain path")?];
+            refused(&cluster, left, &backup, "holds a store already")?;
+            std::fs::remove_dir_all(left.dir().join("chainfire"))?;
+            refused(&cluster, left, &backup, "nothing was changed")?;
+            let spoilt = cluster.site().directory().join("spoilt.backup");
+            let mut bytes = std::fs::read(&file)?;
+            let middle = bytes.len() / 2;
+            bytes[middle] ^= 1;
+            std::fs::write(&spoilt, bytes)?;
+            let from_spoilt = ["--backup", spoilt.to_str().context("a plain path")?, ACCEPT];
+            refused(&cluster, left, &from_spoilt, "spoilt.backup")?;
+            let (is_done, said) = left.recover(cluster.programs(), &[backup[0], backup[1], ACCEPT])?;
+            ensure!(is_done && said.contains("plasmavmc cluster remove h2 --dead"), "{said}");
+            goes_on_anew(&cluster, left, &before, &kept).await?;
+            let gone = client.get(&later.id).await.unwrap_err();
+            ensure!(gone.code() == tonic::Code::NotFound, "{gone:?}");
+            confirmed_off_it_moves(&cluster, left, lost, &stranded).await
+        });
+    }
 }

@@ -134,44 +134,6 @@ fn a_pause_is_not_undone_by_a_replica_that_leaves_or_joins() {
     });
 }
 
-#[test]
-fn a_vm_gets_a_replica_by_itself_and_leaves_hosts_that_are_drained_or_shut_down() {
-    with_three(&[], async |cluster, client| {
-        let mut request = journaling("db", DiskFormat::Raw)?;
-        request.set_ha(HaPolicy::On);
-        request.copies = 0;
-        // It is refused until the server knows of three voters, and of the room in their pools.
-        let create = async || client.running(request.clone()).await;
-        let id = until("a VM that can fail over", PROTECTED_WITHIN, create).await?.id;
-        let journal = Journal::of(cluster, &id);
-        let first = nothing_is_lost(cluster, &client, &id, &journal).await?;
-        let (owner, replica) = hosts_of(cluster, &first)?;
-        let (is_done, said) = typed(cluster, owner, &format!("host drain {}", cluster.name(replica))).await?;
-        ensure!(is_done, "{said}");
-        until("the old replica to be deleted", PROTECTED_WITHIN, async || {
-            let files = files_of(cluster, replica, &first)?;
-            ensure!(files.is_empty(), "{files:?}");
-            Ok(())
-        })
-        .await?;
-        let moved = nothing_is_lost(cluster, &client, &id, &journal).await?;
-        ensure!(
-            moved.pid == first.pid && hosts_of(cluster, &moved)?.1 != replica,
-            "{moved:?}"
-        );
-
-        let new = file_of(cluster, hosts_of(cluster, &moved)?.1, &moved).metadata()?;
-        ensure!(new.blocks() * 512 < new.len() / 2, "it is not thin: {new:?}");
-
-        let (is_done, said) = typed(cluster, owner, "host prepare-shutdown --this-host --migrate-for 0s").await?;
-        ensure!(is_done, "{said}");
-        until_elsewhere(cluster, replica, &moved, PROTECTED_WITHIN).await?;
-        let said = journal.writes().await?;
-        ensure!(said.lost == 0 && said.faults.is_empty(), "{said:?}");
-        Ok(())
-    });
-}
-
 /// The names in a host's pool that belong to a VM.
 fn files_of(cluster: &HostedCluster, host: usize, vm: &Vm) -> Result<Vec<String>> {
     let entries = std::fs::read_dir(cluster.own_pool(host))?.flatten();
@@ -212,181 +174,223 @@ async fn until_kept_aside(cluster: &HostedCluster, host: usize, vm: &Vm) -> Resu
     .await
 }
 
-#[test]
-fn an_older_replica_is_used_only_if_an_operator_accepts_the_loss() {
-    with_a_witness(async |cluster, client| {
-        let id = client.running(without_guest()).await?.id;
-        let vm = until_protected(&client, &id).await?;
-        let (owner, replica) = hosts_of(cluster, &vm)?;
-        lose_replica(cluster, &client, &vm).await?;
-        cluster.lab()[owner].power_cut()?;
-        cluster.boot(replica)?;
-
-        let recover = format!("vm recover db --from-replica {}", cluster.name(replica));
-        until("the cost to be told", PROTECTED_WITHIN, async || {
-            let (is_done, said) = typed(cluster, replica, &recover).await?;
-            ensure!(!is_done && said.contains("would be lost"), "{said}");
-            Ok(())
-        })
-        .await?;
-        ensure!(client.get(&id).await?.host == vm.host && cluster.qemus(replica).is_empty());
-        let (is_done, said) = typed(cluster, replica, &format!("{recover} --accept-loss")).await?;
-        ensure!(is_done, "{said}");
-        until_elsewhere(cluster, WITNESS, &vm, PROTECTED_WITHIN).await?;
-
-        // What only the first host had is not overwritten.
-        cluster.boot(owner)?;
-        until_kept_aside(cluster, owner, &vm).await?;
-        until_protected(&client, &id).await.map(drop)
-    });
-}
-
-#[test]
-fn kept_disks_are_taken_from_the_host_that_has_the_newest_data() {
-    with_a_witness(async |cluster, client| {
-        let id = client.running(without_guest()).await?.id;
-        let mut vm = until_protected(&client, &id).await?;
-        for is_replica_away in [false, true] {
-            let (owner, replica) = hosts_of(cluster, &vm)?;
-            if is_replica_away {
-                lose_replica(cluster, &client, &vm).await?;
-            }
-            let file = file_of(cluster, owner, &vm).metadata()?.ino();
-            let (is_done, said) = typed(cluster, owner, "vm delete db --force --yes --keep-disks").await?;
-            ensure!(is_done, "{said}");
-            ensure!(files_of(cluster, replica, &vm)?.is_empty() != is_replica_away);
-            if is_replica_away {
-                cluster.boot(replica)?;
-                until("the host to be back", PROTECTED_WITHIN, async || {
-                    let hosts = client.list_hosts().await?;
-                    let alive = hosts.iter().filter(|host| host.state() == host::State::Alive);
-                    ensure!(alive.count() == 2, "{hosts:?}");
-                    Ok(())
-                })
-                .await?;
-            }
-            let mut heir = without_guest();
-            heir.disks[0].kept_from = vm.id;
-            heir.affinity.get_or_insert_default().prefer_hosts = vec![cluster.name(replica)];
-            let id = client.running(heir).await?.id;
-            vm = until_protected(&client, &id).await?;
-            ensure!(vm.host == cluster.name(owner) && file_of(cluster, owner, &vm).metadata()?.ino() == file);
-        }
-        Ok(())
-    });
-}
-
 fn copy_all(from: &Path, to: &Path) -> Result<()> {
     ensure!(Command::new("cp").args(["-aT"]).args([from, to]).status()?.success());
     Ok(())
 }
 
-#[test]
-fn if_all_copies_are_restored_from_backups_an_operator_chooses_one() {
-    with_a_witness(async |cluster, client| {
-        let id = client.running(without_guest()).await?.id;
-        let vm = until_protected(&client, &id).await?;
-        let (owner, replica) = hosts_of(cluster, &vm)?;
-        for host in [owner, replica] {
-            cluster.lab()[host].power_cut()?;
-        }
-        for host in [owner, replica] {
-            // As in a backup from before the first stamp.
-            std::fs::remove_file(cluster.own_pool(host).join(".plasmavmc/stamp"))?;
-            cluster.boot(host)?;
-        }
-        let recover = format!("vm recover db --from-replica {}", cluster.name(replica));
-        until("the backup to be offered", PROTECTED_WITHIN, async || {
-            let (is_done, said) = typed(cluster, replica, &recover).await?;
-            ensure!(!is_done && said.contains("is of the backup"), "{said}");
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_vm_gets_a_replica_by_itself_and_leaves_hosts_that_are_drained_or_shut_down() {
+        with_three(&[], async |cluster, client| {
+            let mut request = journaling("db", DiskFormat::Raw)?;
+            request.set_ha(HaPolicy::On);
+            request.copies = 0;
+            // It is refused until the server knows of three voters, and of the room in their pools.
+            let create = async || client.running(request.clone()).await;
+            let id = until("a VM that can fail over", PROTECTED_WITHIN, create).await?.id;
+            let journal = Journal::of(cluster, &id);
+            let first = nothing_is_lost(cluster, &client, &id, &journal).await?;
+            let (owner, replica) = hosts_of(cluster, &first)?;
+            let (is_done, said) = typed(cluster, owner, &format!("host drain {}", cluster.name(replica))).await?;
+            ensure!(is_done, "{said}");
+            until("the old replica to be deleted", PROTECTED_WITHIN, async || {
+                let files = files_of(cluster, replica, &first)?;
+                ensure!(files.is_empty(), "{files:?}");
+                Ok(())
+            })
+            .await?;
+            let moved = nothing_is_lost(cluster, &client, &id, &journal).await?;
+            ensure!(
+                moved.pid == first.pid && hosts_of(cluster, &moved)?.1 != replica,
+                "{moved:?}"
+            );
+
+            let new = file_of(cluster, hosts_of(cluster, &moved)?.1, &moved).metadata()?;
+            ensure!(new.blocks() * 512 < new.len() / 2, "it is not thin: {new:?}");
+
+            let (is_done, said) = typed(cluster, owner, "host prepare-shutdown --this-host --migrate-for 0s").await?;
+            ensure!(is_done, "{said}");
+            until_elsewhere(cluster, replica, &moved, PROTECTED_WITHIN).await?;
+            let said = journal.writes().await?;
+            ensure!(said.lost == 0 && said.faults.is_empty(), "{said:?}");
             Ok(())
-        })
-        .await?;
-        let (is_done, said) = typed(cluster, replica, &format!("{recover} --accept-loss")).await?;
-        ensure!(is_done, "{said}");
-        until_elsewhere(cluster, WITNESS, &vm, PROTECTED_WITHIN).await?;
-        until_kept_aside(cluster, owner, &vm).await?;
-        until_protected(&client, &id).await.map(drop)
-    });
-}
+        });
+    }
 
-#[test]
-fn a_replica_is_replaced_after_a_restore_and_follows_changes_of_the_disks() {
-    with_a_witness(async |cluster, client| {
-        let id = client.running(without_guest()).await?.id;
-        let vm = until_protected(&client, &id).await?;
-        let (owner, replica) = hosts_of(cluster, &vm)?;
-        let backup = cluster.lab().directory().join("backup");
-        copy_all(&cluster.own_pool(replica), &backup)?;
-        // Each export raises the stamp of the pool, as each minute does.
-        client.stop(&id, true).await?;
-        client.start(&id).await?;
-        until_protected(&client, &id).await?;
+    #[test]
+    fn an_older_replica_is_used_only_if_an_operator_accepts_the_loss() {
+        with_a_witness(async |cluster, client| {
+            let id = client.running(without_guest()).await?.id;
+            let vm = until_protected(&client, &id).await?;
+            let (owner, replica) = hosts_of(cluster, &vm)?;
+            lose_replica(cluster, &client, &vm).await?;
+            cluster.lab()[owner].power_cut()?;
+            cluster.boot(replica)?;
 
-        lose_replica(cluster, &client, &vm).await?;
-        copy_all(&backup, &cluster.own_pool(replica))?;
-        cluster.boot(replica)?;
-        until_kept_aside(cluster, replica, &vm).await?;
-        let is_back = |seen: &Vm| is_protected(seen) && file_of(cluster, replica, &vm).exists();
-        client.until_vm(&id, "a new replica", PROTECTED_WITHIN, is_back).await?;
-
-        // From here on, the VM keeps its QEMU. Both copies grow.
-        let pid = client.get(&id).await?.pid;
-        let (is_done, said) = typed(cluster, owner, "vm update db --size 16M").await?;
-        ensure!(is_done && !said.contains("next start"), "{said}");
-        let is_grown = |host| {
-            file_of(cluster, host, &vm)
-                .metadata()
-                .is_ok_and(|file| file.len() == 16 << 20)
-        };
-        let has_grown = |seen: &Vm| is_grown(owner) && is_grown(replica) && is_protected(seen);
-        client.until_vm(&id, "it to grow", PROTECTED_WITHIN, has_grown).await?;
-
-        // Other changes of its disks wait until it has one copy.
-        let add = "vm update db --disk pool=default,size=8M";
-        let (is_done, said) = typed(cluster, owner, add).await?;
-        ensure!(!is_done && said.contains("--copies 1"), "{said}");
-        ensure!(typed(cluster, owner, "vm update db --ha auto --copies 1").await?.0);
-        let is_plain = |seen: &Vm| seen.replication.is_none() && seen.state() == State::Running;
-        client
-            .until_vm(&id, "it to have one copy", Duration::from_secs(60), is_plain)
+            let recover = format!("vm recover db --from-replica {}", cluster.name(replica));
+            until("the cost to be told", PROTECTED_WITHIN, async || {
+                let (is_done, said) = typed(cluster, replica, &recover).await?;
+                ensure!(!is_done && said.contains("would be lost"), "{said}");
+                Ok(())
+            })
             .await?;
-        ensure!(!file_of(cluster, replica, &vm).exists());
-        for line in [add, "vm update db --copies 2"] {
-            let (is_done, said) = typed(cluster, owner, line).await?;
-            ensure!(is_done && !said.contains("next start"), "{line}: {said}");
-        }
-        ensure!(until_protected(&client, &id).await?.pid == pid);
-        let files = files_of(cluster, replica, &vm)?;
-        let disks = files
-            .iter()
-            .filter(|name| name.ends_with(&id) && !name.starts_with('.'));
-        ensure!(disks.count() == 2, "{files:?}");
-        Ok(())
-    });
-}
+            ensure!(client.get(&id).await?.host == vm.host && cluster.qemus(replica).is_empty());
+            let (is_done, said) = typed(cluster, replica, &format!("{recover} --accept-loss")).await?;
+            ensure!(is_done, "{said}");
+            until_elsewhere(cluster, WITNESS, &vm, PROTECTED_WITHIN).await?;
 
-#[test]
-fn a_guest_goes_on_while_the_disk_of_its_replica_is_full() {
-    let cluster = HostedCluster::build_with(3, DiskPlan::Limited { mib: 1024 }).unwrap();
-    let outcome = cluster.run(async || {
-        cluster.form_with(&["--witness"]).await?;
-        let client = cluster.client(WITNESS)?;
-        let id = client.running(journaling("db", DiskFormat::Qcow2)?).await?.id;
-        let journal = Journal::of(&cluster, &id);
-        let before = nothing_is_lost(&cluster, &client, &id, &journal).await?;
-        let replica = &cluster.lab()[hosts_of(&cluster, &before)?.1];
-        replica.fill_disk()?;
-        // Its journal grows, and so needs more of the thin disk.
-        let is_alone = |vm: &Vm| in_sync(vm).len() == 1;
-        client
-            .until_vm(&id, "the replica to leave", PROTECTED_WITHIN, is_alone)
+            // What only the first host had is not overwritten.
+            cluster.boot(owner)?;
+            until_kept_aside(cluster, owner, &vm).await?;
+            until_protected(&client, &id).await.map(drop)
+        });
+    }
+
+    #[test]
+    fn kept_disks_are_taken_from_the_host_that_has_the_newest_data() {
+        with_a_witness(async |cluster, client| {
+            let id = client.running(without_guest()).await?.id;
+            let mut vm = until_protected(&client, &id).await?;
+            for is_replica_away in [false, true] {
+                let (owner, replica) = hosts_of(cluster, &vm)?;
+                if is_replica_away {
+                    lose_replica(cluster, &client, &vm).await?;
+                }
+                let file = file_of(cluster, owner, &vm).metadata()?.ino();
+                let (is_done, said) = typed(cluster, owner, "vm delete db --force --yes --keep-disks").await?;
+                ensure!(is_done, "{said}");
+                ensure!(files_of(cluster, replica, &vm)?.is_empty() != is_replica_away);
+                if is_replica_away {
+                    cluster.boot(replica)?;
+                    until("the host to be back", PROTECTED_WITHIN, async || {
+                        let hosts = client.list_hosts().await?;
+                        let alive = hosts.iter().filter(|host| host.state() == host::State::Alive);
+                        ensure!(alive.count() == 2, "{hosts:?}");
+                        Ok(())
+                    })
+                    .await?;
+                }
+                let mut heir = without_guest();
+                heir.disks[0].kept_from = vm.id;
+                heir.affinity.get_or_insert_default().prefer_hosts = vec![cluster.name(replica)];
+                let id = client.running(heir).await?.id;
+                vm = until_protected(&client, &id).await?;
+                ensure!(vm.host == cluster.name(owner) && file_of(cluster, owner, &vm).metadata()?.ino() == file);
+            }
+            Ok(())
+        });
+    }
+
+    #[test]
+    fn if_all_copies_are_restored_from_backups_an_operator_chooses_one() {
+        with_a_witness(async |cluster, client| {
+            let id = client.running(without_guest()).await?.id;
+            let vm = until_protected(&client, &id).await?;
+            let (owner, replica) = hosts_of(cluster, &vm)?;
+            for host in [owner, replica] {
+                cluster.lab()[host].power_cut()?;
+            }
+            for host in [owner, replica] {
+                // As in a backup from before the first stamp.
+                std::fs::remove_file(cluster.own_pool(host).join(".plasmavmc/stamp"))?;
+                cluster.boot(host)?;
+            }
+            let recover = format!("vm recover db --from-replica {}", cluster.name(replica));
+            until("the backup to be offered", PROTECTED_WITHIN, async || {
+                let (is_done, said) = typed(cluster, replica, &recover).await?;
+                ensure!(!is_done && said.contains("is of the backup"), "{said}");
+                Ok(())
+            })
             .await?;
-        journal.writes().await?;
-        replica.free_disk()?;
-        let after = nothing_is_lost(&cluster, &client, &id, &journal).await?;
-        ensure!(after.pid == before.pid, "{after:?}");
-        Ok(())
-    });
-    outcome.unwrap();
+            let (is_done, said) = typed(cluster, replica, &format!("{recover} --accept-loss")).await?;
+            ensure!(is_done, "{said}");
+            until_elsewhere(cluster, WITNESS, &vm, PROTECTED_WITHIN).await?;
+            until_kept_aside(cluster, owner, &vm).await?;
+            until_protected(&client, &id).await.map(drop)
+        });
+    }
+
+    #[test]
+    fn a_replica_is_replaced_after_a_restore_and_follows_changes_of_the_disks() {
+        with_a_witness(async |cluster, client| {
+            let id = client.running(without_guest()).await?.id;
+            let vm = until_protected(&client, &id).await?;
+            let (owner, replica) = hosts_of(cluster, &vm)?;
+            let backup = cluster.lab().directory().join("backup");
+            copy_all(&cluster.own_pool(replica), &backup)?;
+            // Each export raises the stamp of the pool, as each minute does.
+            client.stop(&id, true).await?;
+            client.start(&id).await?;
+            until_protected(&client, &id).await?;
+
+            lose_replica(cluster, &client, &vm).await?;
+            copy_all(&backup, &cluster.own_pool(replica))?;
+            cluster.boot(replica)?;
+            until_kept_aside(cluster, replica, &vm).await?;
+            let is_back = |seen: &Vm| is_protected(seen) && file_of(cluster, replica, &vm).exists();
+            client.until_vm(&id, "a new replica", PROTECTED_WITHIN, is_back).await?;
+
+            // From here on, the VM keeps its QEMU. Both copies grow.
+            let pid = client.get(&id).await?.pid;
+            let (is_done, said) = typed(cluster, owner, "vm update db --size 16M").await?;
+            ensure!(is_done && !said.contains("next start"), "{said}");
+            let is_grown = |host| {
+                file_of(cluster, host, &vm)
+                    .metadata()
+                    .is_ok_and(|file| file.len() == 16 << 20)
+            };
+            let has_grown = |seen: &Vm| is_grown(owner) && is_grown(replica) && is_protected(seen);
+            client.until_vm(&id, "it to grow", PROTECTED_WITHIN, has_grown).await?;
+
+            // Other changes of its disks wait until it has one copy.
+            let add = "vm update db --disk pool=default,size=8M";
+            let (is_done, said) = typed(cluster, owner, add).await?;
+            ensure!(!is_done && said.contains("--copies 1"), "{said}");
+            ensure!(typed(cluster, owner, "vm update db --ha auto --copies 1").await?.0);
+            let is_plain = |seen: &Vm| seen.replication.is_none() && seen.state() == State::Running;
+            client
+                .until_vm(&id, "it to have one copy", Duration::from_secs(60), is_plain)
+                .await?;
+            ensure!(!file_of(cluster, replica, &vm).exists());
+            for line in [add, "vm update db --copies 2"] {
+                let (is_done, said) = typed(cluster, owner, line).await?;
+                ensure!(is_done && !said.contains("next start"), "{line}: {said}");
+            }
+            ensure!(until_protected(&client, &id).await?.pid == pid);
+            let files = files_of(cluster, replica, &vm)?;
+            let disks = files
+                .iter()
+                .filter(|name| name.ends_with(&id) && !name.starts_with('.'));
+            ensure!(disks.count() == 2, "{files:?}");
+            Ok(())
+        });
+    }
+
+    #[test]
+    fn a_guest_goes_on_while_the_disk_of_its_replica_is_full() {
+        let cluster = HostedCluster::build_with(3, DiskPlan::Limited { mib: 1024 }).unwrap();
+        let outcome = cluster.run(async || {
+            cluster.form_with(&["--witness"]).await?;
+            let client = cluster.client(WITNESS)?;
+            let id = client.running(journaling("db", DiskFormat::Qcow2)?).await?.id;
+            let journal = Journal::of(&cluster, &id);
+            let before = nothing_is_lost(&cluster, &client, &id, &journal).await?;
+            let replica = &cluster.lab()[hosts_of(&cluster, &before)?.1];
+            replica.fill_disk()?;
+            // Its journal grows, and so needs more of the thin disk.
+            let is_alone = |vm: &Vm| in_sync(vm).len() == 1;
+            client
+                .until_vm(&id, "the replica to leave", PROTECTED_WITHIN, is_alone)
+                .await?;
+            journal.writes().await?;
+            replica.free_disk()?;
+            let after = nothing_is_lost(&cluster, &client, &id, &journal).await?;
+            ensure!(after.pid == before.pid, "{after:?}");
+            Ok(())
+        });
+        outcome.unwrap();
+    }
 }

@@ -121,42 +121,46 @@ fn a_new_key_interrupts_no_vm_and_no_client_and_the_old_one_opens_nothing() {
     });
 }
 
-#[test]
-fn a_server_that_dies_during_a_replacement_takes_part_when_it_is_back() {
-    with_cluster(3, |cluster| async move {
-        let client = cluster.client(0)?;
-        let victim = cluster.nodes().last().context("a node")?;
-        let old = authority_of(victim)?;
-        let killed = async {
-            let keys = victim.dir().join("tls");
-            let begun = until("the new key to arrive", SOON, async || {
-                let has_begun = keys.join("next").exists() || keys.join("old").exists();
-                let is_new = authority_of(victim).is_ok_and(|now| now.fingerprint() != old.fingerprint());
-                if has_begun || is_new { Ok(()) } else { Err("not yet") }
-            });
-            begun.await?;
-            victim.kill();
-            anyhow::Ok(())
-        };
-        // It may have been complete before the kill.
-        let (_, killed) = tokio::join!(replace(&client), killed);
-        killed?;
-        until(
-            "the missing host to be named",
-            REPLACED_WITHIN,
-            async || match replace(&client).await {
-                Err(status) if status.message().contains(&victim.name) => Ok(()),
-                other => Err(format!("{other:?}")),
-            },
-        )
-        .await?;
+mod slow {
+    use super::*;
 
-        cluster.restart(victim, &[])?;
-        cluster.until_all_whole().await?;
-        until("the key to be replaced", REPLACED_WITHIN, async || {
-            replace(&client).await.map_err(|status| status.to_string())
-        })
-        .await?;
-        only_the_new_one_is_served(&cluster, &old).await
-    });
+    #[test]
+    fn a_server_that_dies_during_a_replacement_takes_part_when_it_is_back() {
+        with_cluster(3, |cluster| async move {
+            let client = cluster.client(0)?;
+            let victim = cluster.nodes().last().context("a node")?;
+            let old = authority_of(victim)?;
+            let killed = async {
+                let keys = victim.dir().join("tls");
+                let begun = until("the new key to arrive", SOON, async || {
+                    let has_begun = keys.join("next").exists() || keys.join("old").exists();
+                    let is_new = authority_of(victim).is_ok_and(|now| now.fingerprint() != old.fingerprint());
+                    if has_begun || is_new { Ok(()) } else { Err("not yet") }
+                });
+                begun.await?;
+                victim.kill();
+                anyhow::Ok(())
+            };
+            // It may have been complete before the kill.
+            let (_, killed) = tokio::join!(replace(&client), killed);
+            killed?;
+            until(
+                "the missing host to be named",
+                REPLACED_WITHIN,
+                async || match replace(&client).await {
+                    Err(status) if status.message().contains(&victim.name) => Ok(()),
+                    other => Err(format!("{other:?}")),
+                },
+            )
+            .await?;
+
+            cluster.restart(victim, &[])?;
+            cluster.until_all_whole().await?;
+            until("the key to be replaced", REPLACED_WITHIN, async || {
+                replace(&client).await.map_err(|status| status.to_string())
+            })
+            .await?;
+            only_the_new_one_is_served(&cluster, &old).await
+        });
+    }
 }

@@ -141,28 +141,6 @@ async fn create_despite(
     client.until_state(&created.id, State::Running, within).await
 }
 
-#[test]
-fn the_console_of_a_vm_here_needs_no_quorum() {
-    with_cluster(3, |cluster| async move {
-        let vm = cluster.client(0)?.running(micro("lonely", "")?).await?;
-        let owner = cluster.node_called(&vm.host)?;
-        until_shown(&cluster, &owner.api, "micro: booted", BOOT).await?;
-        for other in cluster.others(owner) {
-            other.kill();
-        }
-        until_shown(&cluster, &owner.api, "micro: booted", SOON).await?;
-        let refused = owner.client()?.get(&vm.id).await;
-        let is_cut_off = refused.as_ref().is_err_and(|status| {
-            let remedy = status
-                .get_details_error_info()
-                .and_then(|info| info.metadata.get("remedy").cloned());
-            code_and_reason(status) == (Code::Unavailable, "NO_QUORUM".to_owned()) && remedy.is_some()
-        });
-        ensure!(is_cut_off, "{refused:?}");
-        Ok(())
-    });
-}
-
 /// Reads the console through the command line until this text appears.
 async fn until_shown(cluster: &Cluster, server: &str, wanted: &str, within: Duration) -> Result<()> {
     until("the console", within, async || {
@@ -180,4 +158,30 @@ async fn until_shown(cluster: &Cluster, server: &str, wanted: &str, within: Dura
         if text.contains(wanted) { Ok(()) } else { Err(text) }
     })
     .await
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn the_console_of_a_vm_here_needs_no_quorum() {
+        with_cluster(3, |cluster| async move {
+            let vm = cluster.client(0)?.running(micro("lonely", "")?).await?;
+            let owner = cluster.node_called(&vm.host)?;
+            until_shown(&cluster, &owner.api, "micro: booted", BOOT).await?;
+            for other in cluster.others(owner) {
+                other.kill();
+            }
+            until_shown(&cluster, &owner.api, "micro: booted", SOON).await?;
+            let refused = owner.client()?.get(&vm.id).await;
+            let is_cut_off = refused.as_ref().is_err_and(|status| {
+                let remedy = status
+                    .get_details_error_info()
+                    .and_then(|info| info.metadata.get("remedy").cloned());
+                code_and_reason(status) == (Code::Unavailable, "NO_QUORUM".to_owned()) && remedy.is_some()
+            });
+            ensure!(is_cut_off, "{refused:?}");
+            Ok(())
+        });
+    }
 }

@@ -74,76 +74,80 @@ fn a_guest_counts_on_elsewhere_and_its_disk_never_forks() {
     });
 }
 
-/// With server and guard stopped, nothing can freeze the guest: only the locks of its image prevent a second one.
-#[test]
-fn when_server_and_guard_stand_still_the_image_locks_hold() {
-    on_a_shared_pool(|cluster, _| async move {
-        let leads = leader(&cluster, 0).await?;
-        let victim = (leads + 1) % 3;
-        let (vm, reader, first) = counting_on(&cluster, victim, "counter").await?;
-        let old = cluster.qemus(victim);
-        let mut still = cluster.programs_of(victim, "plasmavmc-server");
-        still.extend(cluster.programs_of(victim, "plasmavmc-guard"));
-        ensure!(still.len() >= 2 && old.len() == 1, "{still:?} {old:?}");
-        signal_all(&still, Signal::STOP)?;
-        let stopped = Instant::now();
-        let client = cluster.client(leads)?;
-        let waiting = client
-            .until_vm(&vm.id, "another host to wait for the lock", ELSEWHERE_WITHIN, |seen| {
-                seen.host != vm.host
-                    && seen.state() == State::Starting
-                    && seen.reason.contains("in use by another process")
+mod slow {
+    use super::*;
+
+    /// With server and guard stopped, nothing can freeze the guest: only the locks of its image prevent a second one.
+    #[test]
+    fn when_server_and_guard_stand_still_the_image_locks_hold() {
+        on_a_shared_pool(|cluster, _| async move {
+            let leads = leader(&cluster, 0).await?;
+            let victim = (leads + 1) % 3;
+            let (vm, reader, first) = counting_on(&cluster, victim, "counter").await?;
+            let old = cluster.qemus(victim);
+            let mut still = cluster.programs_of(victim, "plasmavmc-server");
+            still.extend(cluster.programs_of(victim, "plasmavmc-guard"));
+            ensure!(still.len() >= 2 && old.len() == 1, "{still:?} {old:?}");
+            signal_all(&still, Signal::STOP)?;
+            let stopped = Instant::now();
+            let client = cluster.client(leads)?;
+            let waiting = client
+                .until_vm(&vm.id, "another host to wait for the lock", ELSEWHERE_WITHIN, |seen| {
+                    seen.host != vm.host
+                        && seen.state() == State::Starting
+                        && seen.reason.contains("in use by another process")
+                })
+                .await?;
+            measured("another host waits for the lock", stopped);
+            // The old guest keeps running, and no second one starts.
+            let seen = reader.ledger().newest().cloned().context("a write")?;
+            until_counted(&reader, "the old guest to go on", |entry| {
+                entry.count >= seen.count + 20
             })
             .await?;
-        measured("another host waits for the lock", stopped);
-        // The old guest keeps running, and no second one starts.
-        let seen = reader.ledger().newest().cloned().context("a write")?;
-        until_counted(&reader, "the old guest to go on", |entry| {
-            entry.count >= seen.count + 20
-        })
-        .await?;
-        ensure!(cluster.qemus(victim) == old, "the old one is gone");
-        let now = client.get(&vm.id).await?;
-        ensure!(now.host == waiting.host && now.state() == State::Starting, "{now:?}");
-        let ledger = reader.ledger();
-        ensure!(ledger.faults.is_empty() && ledger.boots.len() == 1, "{ledger:?}");
-        // Server and guard continue, see the higher claim, and end the guest. This releases the lock.
-        let healed = Instant::now();
-        signal_all(&still, Signal::CONT)?;
-        let moved = client.until_state(&vm.id, State::Running, ELSEWHERE_WITHIN).await?;
-        measured("it runs elsewhere once its guard goes on", healed);
-        ensure!(moved.host == waiting.host, "{moved:?}");
-        went_on_once(&reader, &first, 2).await
-    });
-}
+            ensure!(cluster.qemus(victim) == old, "the old one is gone");
+            let now = client.get(&vm.id).await?;
+            ensure!(now.host == waiting.host && now.state() == State::Starting, "{now:?}");
+            let ledger = reader.ledger();
+            ensure!(ledger.faults.is_empty() && ledger.boots.len() == 1, "{ledger:?}");
+            // Server and guard continue, see the higher claim, and end the guest. This releases the lock.
+            let healed = Instant::now();
+            signal_all(&still, Signal::CONT)?;
+            let moved = client.until_state(&vm.id, State::Running, ELSEWHERE_WITHIN).await?;
+            measured("it runs elsewhere once its guard goes on", healed);
+            ensure!(moved.host == waiting.host, "{moved:?}");
+            went_on_once(&reader, &first, 2).await
+        });
+    }
 
-#[test]
-fn a_host_that_lost_the_pool_gives_its_vm_to_one_that_has_it() {
-    on_a_shared_pool(|cluster, sampler| async move {
-        let leads = leader(&cluster, 0).await?;
-        let victim = (leads + 1) % 3;
-        // What its guest writes is for the other tests, and its boot need not be waited for.
-        let vm = leased_on(&cluster, victim, counting("counter")?).await?;
-        cluster.take_pool(victim)?;
-        let lost = Instant::now();
-        let client = cluster.client(victim)?;
-        until("the host to offer it no more", BOOT, async || {
-            let hosts = client.list_hosts().await.map_err(|status| status.to_string())?;
-            let host = hosts.into_iter().find(|host| host.name == cluster.name(victim));
-            match host.filter(|host| host.shared_pools.is_empty()) {
-                Some(_) => Ok(()),
-                None => Err("it still does".to_owned()),
-            }
-        })
-        .await?;
-        measured("a host that lost a pool offers it no more", lost);
-        // From here on, no heartbeat of this host says that the VM's disk is in a shared pool.
-        let killed = Instant::now();
-        signal_all(&cluster.qemus(victim), Signal::KILL)?;
-        let moved = until_elsewhere(&cluster, leads, &vm, ELSEWHERE_WITHIN).await?;
-        measured("a VM whose host lost its pool runs elsewhere", killed);
-        ensure!(moved.incarnation > vm.incarnation, "{moved:?}");
-        ensure!(sampler.doubles().is_empty(), "{:?}", sampler.doubles());
-        Ok(())
-    });
+    #[test]
+    fn a_host_that_lost_the_pool_gives_its_vm_to_one_that_has_it() {
+        on_a_shared_pool(|cluster, sampler| async move {
+            let leads = leader(&cluster, 0).await?;
+            let victim = (leads + 1) % 3;
+            // What its guest writes is for the other tests, and its boot need not be waited for.
+            let vm = leased_on(&cluster, victim, counting("counter")?).await?;
+            cluster.take_pool(victim)?;
+            let lost = Instant::now();
+            let client = cluster.client(victim)?;
+            until("the host to offer it no more", BOOT, async || {
+                let hosts = client.list_hosts().await.map_err(|status| status.to_string())?;
+                let host = hosts.into_iter().find(|host| host.name == cluster.name(victim));
+                match host.filter(|host| host.shared_pools.is_empty()) {
+                    Some(_) => Ok(()),
+                    None => Err("it still does".to_owned()),
+                }
+            })
+            .await?;
+            measured("a host that lost a pool offers it no more", lost);
+            // From here on, no heartbeat of this host says that the VM's disk is in a shared pool.
+            let killed = Instant::now();
+            signal_all(&cluster.qemus(victim), Signal::KILL)?;
+            let moved = until_elsewhere(&cluster, leads, &vm, ELSEWHERE_WITHIN).await?;
+            measured("a VM whose host lost its pool runs elsewhere", killed);
+            ensure!(moved.incarnation > vm.incarnation, "{moved:?}");
+            ensure!(sampler.doubles().is_empty(), "{:?}", sampler.doubles());
+            Ok(())
+        });
+    }
 }

@@ -87,13 +87,16 @@ fn a_snapshot_survives_a_failover_and_goes_with_a_migration() {
     });
 }
 
-#[test]
-fn the_layers_of_a_disk_stay_right_through_everything_else_that_happens_to_it() {
-    with(HostedCluster::build(1), async |cluster| {
-        let mut request = with_disk("web", "default")?;
-        request.disks[0].set_bus(DiskBus::VirtioScsi);
-        let id = cluster.client(0)?.running(request).await?.id;
-        let steps = r#"
+mod slow {
+    use super::*;
+
+    #[test]
+    fn the_layers_of_a_disk_stay_right_through_everything_else_that_happens_to_it() {
+        with(HostedCluster::build(1), async |cluster| {
+            let mut request = with_disk("web", "default")?;
+            request.disks[0].set_bus(DiskBus::VirtioScsi);
+            let id = cluster.client(0)?.running(request).await?.id;
+            let steps = r#"
             put web one; says 'were frozen' plasmavmc vm snapshot create web one
             refuses 'has a snapshot one already' plasmavmc vm snapshot create web one
             refuses 'has no snapshot none' plasmavmc vm snapshot revert web none
@@ -122,36 +125,37 @@ fn the_layers_of_a_disk_stay_right_through_everything_else_that_happens_to_it() 
             # Kept disks take their layers along.
             put web last 3
             plasmavmc vm delete web --force --keep-disks"#;
-        script(cluster, 0, &format!("{PUT}{steps}")).await?;
-        let mut heir = with_disk("heir", "default")?;
-        (heir.disks[0].kept_from, heir.disks[0].size_mb) = (id.clone(), 80);
-        cluster.client(0)?.running(heir).await?;
-        let steps = format!(
+            script(cluster, 0, &format!("{PUT}{steps}")).await?;
+            let mut heir = with_disk("heir", "default")?;
+            (heir.disks[0].kept_from, heir.disks[0].size_mb) = (id.clone(), 80);
+            cluster.client(0)?.running(heir).await?;
+            let steps = format!(
             "has heir one; has heir last 3; layers data.{id} 0; plasmavmc vm snapshot create heir one; soon layers data 1
              plasmavmc vm delete heir --force; layers data 0"
         );
-        script(cluster, 0, &format!("{PUT}{steps}")).await?;
+            script(cluster, 0, &format!("{PUT}{steps}")).await?;
 
-        let steps = r#"
+            let steps = r#"
             declared() { echo "vms: {db: {vcpus: 1, memory_mb: $1, agent: none, disks: {data: {size_mb: 8}}}}" >db.yaml; }
             declared 128; plasmavmc apply -f db.yaml --snapshot --yes; says 'no snapshot' plasmavmc vm snapshot list db
             declared 160; says 'to go back' plasmavmc apply -f db.yaml --snapshot --yes; layers data 1"#;
-        script(cluster, 0, &format!("{PUT}{steps}")).await.map(drop)
-    });
-}
+            script(cluster, 0, &format!("{PUT}{steps}")).await.map(drop)
+        });
+    }
 
-#[test]
-fn a_vm_in_a_shared_pool_migrates_with_its_layers() {
-    with(
-        HostedCluster::build_with_pool(3, plasmavmc_tests::hosts::DiskPlan::Directory),
-        async |cluster| {
-            cluster.until_shared().await?;
-            cluster.client(0)?.running(with_disk("web", SHARED_POOL)?).await?;
-            let steps = "put web one; plasmavmc vm snapshot create web one; put web two 1; plasmavmc vm migrate web
+    #[test]
+    fn a_vm_in_a_shared_pool_migrates_with_its_layers() {
+        with(
+            HostedCluster::build_with_pool(3, plasmavmc_tests::hosts::DiskPlan::Directory),
+            async |cluster| {
+                cluster.until_shared().await?;
+                cluster.client(0)?.running(with_disk("web", SHARED_POOL)?).await?;
+                let steps = "put web one; plasmavmc vm snapshot create web one; put web two 1; plasmavmc vm migrate web
             has web one; has web two 1; put web three 2; plasmavmc vm snapshot create web two; put web four 3
             plasmavmc vm snapshot delete web one; plasmavmc vm migrate web; has web one; has web four 3
             plasmavmc vm snapshot revert web two; has web '' 3; has web three 2; has web one";
-            script(cluster, 0, &format!("{PUT}{steps}")).await.map(drop)
-        },
-    );
+                script(cluster, 0, &format!("{PUT}{steps}")).await.map(drop)
+            },
+        );
+    }
 }

@@ -83,67 +83,6 @@ impl Watched {
 }
 
 #[test]
-fn shorter_and_longer_timings_freeze_nobody_and_a_failover_becomes_faster() {
-    on_hosts(3, |cluster, sampler| async move {
-        let leads = leader(&cluster, 0).await?;
-        let watched = Watched::on_all(&cluster).await?;
-        for wanted in [SHORT, LONG] {
-            change(&cluster, leads, wanted).await?;
-            watched.ran_on(&cluster, leads, &sampler).await?;
-        }
-        // Without waiting for the hosts between the changes.
-        for wanted in [SHORT, LONG, USUAL] {
-            cluster.client(leads)?.set_timings(wanted).await?;
-        }
-        change(&cluster, leads, SHORT).await?;
-        watched.ran_on(&cluster, leads, &sampler).await?;
-
-        let victim = (leads + 1) % 3;
-        let vm = watched.vms.get(victim).context("one")?;
-        let cut = Instant::now();
-        cluster.lab()[victim].power_cut()?;
-        let moved = until_elsewhere(&cluster, leads, vm, Duration::from_secs(20)).await?;
-        let took = measured(
-            "with 4 s to a failover a VM of a host without power runs elsewhere",
-            cut,
-        );
-        ensure!(moved.incarnation == vm.incarnation + 1, "{moved:?}");
-        ensure!(took < Duration::from_secs(6), "{took:?}");
-        Ok(())
-    });
-}
-
-#[test]
-fn with_longer_timings_a_cut_freezes_nobody_that_froze_before() {
-    on_hosts(3, |cluster, sampler| async move {
-        let leads = leader(&cluster, 0).await?;
-        let watched = Watched::on_all(&cluster).await?;
-        change(&cluster, leads, LONG).await?;
-        let island = (leads + 1) % 3;
-        let mainland: Vec<usize> = (0..3).filter(|host| *host != island).collect();
-        cluster.lab().partition(&[&[island], &mainland])?;
-        let name = cluster.name(island);
-        until(
-            "it to be silent for longer than it used to be allowed",
-            SOON,
-            async || {
-                let client = cluster.client(leads).map_err(|error| error.to_string())?;
-                let hosts = client.list_hosts().await.map_err(|status| status.to_string())?;
-                let silent = hosts.iter().find(|host| host.name == name);
-                match silent.map(|host| host.last_heard_ms) {
-                    Some(ago_ms) if ago_ms >= 7000 => Ok(()),
-                    other => Err(format!("{other:?}")),
-                }
-            },
-        )
-        .await?;
-        cluster.lab().heal()?;
-        cluster.until_whole(leads, 3).await?;
-        watched.ran_on(&cluster, leads, &sampler).await
-    });
-}
-
-#[test]
 fn timings_that_do_not_fit_are_refused_and_change_nothing() {
     on_hosts(3, |cluster, _| async move {
         let client = cluster.client(0)?;
@@ -161,4 +100,69 @@ fn timings_that_do_not_fit_are_refused_and_change_nothing() {
         );
         Ok(())
     });
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn shorter_and_longer_timings_freeze_nobody_and_a_failover_becomes_faster() {
+        on_hosts(3, |cluster, sampler| async move {
+            let leads = leader(&cluster, 0).await?;
+            let watched = Watched::on_all(&cluster).await?;
+            for wanted in [SHORT, LONG] {
+                change(&cluster, leads, wanted).await?;
+                watched.ran_on(&cluster, leads, &sampler).await?;
+            }
+            // Without waiting for the hosts between the changes.
+            for wanted in [SHORT, LONG, USUAL] {
+                cluster.client(leads)?.set_timings(wanted).await?;
+            }
+            change(&cluster, leads, SHORT).await?;
+            watched.ran_on(&cluster, leads, &sampler).await?;
+
+            let victim = (leads + 1) % 3;
+            let vm = watched.vms.get(victim).context("one")?;
+            let cut = Instant::now();
+            cluster.lab()[victim].power_cut()?;
+            let moved = until_elsewhere(&cluster, leads, vm, Duration::from_secs(20)).await?;
+            let took = measured(
+                "with 4 s to a failover a VM of a host without power runs elsewhere",
+                cut,
+            );
+            ensure!(moved.incarnation == vm.incarnation + 1, "{moved:?}");
+            ensure!(took < Duration::from_secs(6), "{took:?}");
+            Ok(())
+        });
+    }
+
+    #[test]
+    fn with_longer_timings_a_cut_freezes_nobody_that_froze_before() {
+        on_hosts(3, |cluster, sampler| async move {
+            let leads = leader(&cluster, 0).await?;
+            let watched = Watched::on_all(&cluster).await?;
+            change(&cluster, leads, LONG).await?;
+            let island = (leads + 1) % 3;
+            let mainland: Vec<usize> = (0..3).filter(|host| *host != island).collect();
+            cluster.lab().partition(&[&[island], &mainland])?;
+            let name = cluster.name(island);
+            until(
+                "it to be silent for longer than it used to be allowed",
+                SOON,
+                async || {
+                    let client = cluster.client(leads).map_err(|error| error.to_string())?;
+                    let hosts = client.list_hosts().await.map_err(|status| status.to_string())?;
+                    let silent = hosts.iter().find(|host| host.name == name);
+                    match silent.map(|host| host.last_heard_ms) {
+                        Some(ago_ms) if ago_ms >= 7000 => Ok(()),
+                        other => Err(format!("{other:?}")),
+                    }
+                },
+            )
+            .await?;
+            cluster.lab().heal()?;
+            cluster.until_whole(leads, 3).await?;
+            watched.ran_on(&cluster, leads, &sampler).await
+        });
+    }
 }

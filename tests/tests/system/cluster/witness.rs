@@ -120,15 +120,19 @@ fn each_of_two_hosts_and_a_witness_may_be_lost() {
     });
 }
 
-#[test]
-fn a_witness_that_leads_fails_over_and_may_be_lost_as_well() {
-    on_two_and_a_witness(|cluster| async move {
-        let vm = running_leased(&cluster.client(0)?, movable("wanderer")).await?;
-        until_leads(&cluster, WITNESS).await?;
-        let victim = cluster.host_called(&vm.host)?;
-        let vm = lose(&cluster, victim, &vm).await?;
-        ensure!(leader(&cluster, 0).await? == WITNESS, "it was to lead all the time");
-        lose(&cluster, WITNESS, &vm).await?;
-        Ok(())
-    });
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_witness_that_leads_fails_over_and_may_be_lost_as_well() {
+        on_two_and_a_witness(|cluster| async move {
+            let vm = running_leased(&cluster.client(0)?, movable("wanderer")).await?;
+            until_leads(&cluster, WITNESS).await?;
+            let victim = cluster.host_called(&vm.host)?;
+            let vm = lose(&cluster, victim, &vm).await?;
+            ensure!(leader(&cluster, 0).await? == WITNESS, "it was to lead all the time");
+            lose(&cluster, WITNESS, &vm).await?;
+            Ok(())
+        });
+    }
 }

@@ -112,101 +112,105 @@ async fn shell(machine: &Machine, script: &str) -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn guests_on_a_bridge_reach_each_other_also_through_a_card_plugged_in_later_and_no_tap_is_left() {
-    at_a_place(async |place| {
-        let wired = Wired::new()?;
-        let (left_id, right_id) = (VmId::from_uuid(Uuid::new_v4()), VmId::from_uuid(Uuid::new_v4()));
-        let (left_tap, right_tap) = (tap_name(left_id, &label("net0")), tap_name(right_id, &label("net0")));
-        let spec = micro("left", "micro.ip=10.9.0.1/24 micro.do=serve:80", |fields| {
-            fields.nics.push(on_bridge("net0", 1));
-        })?;
-        let left = wired.launch(&place, left_id, spec).await?;
-        let spec = micro("right", "micro.ip=10.9.0.2/24", |fields| {
-            let mut card = named("net0", 2);
-            card.queues = 2;
-            fields.nics.push(card);
-        })?;
-        let right = wired.launch(&place, right_id, spec).await?;
-        for tap in [&left_tap, &right_tap] {
-            let shown = wired.ip(&["link", "show", "dev", tap])?;
-            assert!(
-                shown.contains("master br0") && shown.contains("mtu 1400") && shown.contains("link/ether fe:54:"),
-                "{shown}"
-            );
-        }
-        left.cont().await?;
-        right.cont().await?;
-        has_booted(&left).await?;
-        has_booted(&right).await?;
-        let served = boot_id(&left).await?;
-        reads(&right, "10.9.0.1", &served).await?;
+mod slow {
+    use super::*;
 
-        let card = on_bridge("net1", 3);
-        let taps = wired.here(|| open_nic(&card, left_id, &networks()))??;
-        let extra_tap = tap_name(left_id, &label("net1"));
-        left.plug(Plug::AddNic { nic: card, taps }).await?;
-        assert!(wired.has(&extra_tap));
-        // Turns the first card off, so that only the new one can carry the traffic.
-        let over = "until [ -e /sys/class/net/eth1 ]; do usleep 20000; done; ip link set eth0 down; \
+    #[test]
+    fn guests_on_a_bridge_reach_each_other_also_through_a_card_plugged_in_later_and_no_tap_is_left() {
+        at_a_place(async |place| {
+            let wired = Wired::new()?;
+            let (left_id, right_id) = (VmId::from_uuid(Uuid::new_v4()), VmId::from_uuid(Uuid::new_v4()));
+            let (left_tap, right_tap) = (tap_name(left_id, &label("net0")), tap_name(right_id, &label("net0")));
+            let spec = micro("left", "micro.ip=10.9.0.1/24 micro.do=serve:80", |fields| {
+                fields.nics.push(on_bridge("net0", 1));
+            })?;
+            let left = wired.launch(&place, left_id, spec).await?;
+            let spec = micro("right", "micro.ip=10.9.0.2/24", |fields| {
+                let mut card = named("net0", 2);
+                card.queues = 2;
+                fields.nics.push(card);
+            })?;
+            let right = wired.launch(&place, right_id, spec).await?;
+            for tap in [&left_tap, &right_tap] {
+                let shown = wired.ip(&["link", "show", "dev", tap])?;
+                assert!(
+                    shown.contains("master br0") && shown.contains("mtu 1400") && shown.contains("link/ether fe:54:"),
+                    "{shown}"
+                );
+            }
+            left.cont().await?;
+            right.cont().await?;
+            has_booted(&left).await?;
+            has_booted(&right).await?;
+            let served = boot_id(&left).await?;
+            reads(&right, "10.9.0.1", &served).await?;
+
+            let card = on_bridge("net1", 3);
+            let taps = wired.here(|| open_nic(&card, left_id, &networks()))??;
+            let extra_tap = tap_name(left_id, &label("net1"));
+            left.plug(Plug::AddNic { nic: card, taps }).await?;
+            assert!(wired.has(&extra_tap));
+            // Turns the first card off, so that only the new one can carry the traffic.
+            let over = "until [ -e /sys/class/net/eth1 ]; do usleep 20000; done; ip link set eth0 down; \
                     ip addr add 10.10.0.1/24 dev eth1 && ip link set eth1 up";
-        shell(&left, over).await?;
-        shell(&right, "ip addr add 10.10.0.2/24 dev eth0").await?;
-        reads(&right, "10.10.0.1", &served).await?;
+            shell(&left, over).await?;
+            shell(&right, "ip addr add 10.10.0.2/24 dev eth0").await?;
+            reads(&right, "10.10.0.1", &served).await?;
 
-        left.plug(Plug::RemoveNic { name: label("net1") }).await?;
-        wired.loses(&extra_tap).await;
-        left.kill().await?;
-        wired.loses(&left_tap).await;
-        assert!(wired.has(&right_tap));
-        right.stop(STOP).await?;
-        wired.loses(&right_tap).await;
-        Ok(())
-    });
-}
-
-#[test]
-fn a_tap_that_cannot_be_had_says_why_and_leaves_nothing() {
-    let wired = Wired::new().unwrap();
-    let vm = VmId::from_uuid(Uuid::new_v4());
-    let open = |nic: &Nic| wired.here(|| open_nic(nic, vm, &networks())).unwrap();
-    for queues in [1, 4] {
-        let mut card = on_bridge("net0", 1);
-        card.queues = queues;
-        let tap = tap_name(vm, &card.name);
-        let taps = open(&card).unwrap();
-        assert_eq!(taps.len(), usize::from(queues));
-        let error = open(&card).unwrap_err();
-        assert!(matches!(error, TapError::NameTaken { .. }), "{error}");
-        assert!(wired.has(&tap), "the failed try has taken the tap away");
-        drop(taps);
-        assert!(!wired.has(&tap), "a tap without descriptors stays");
+            left.plug(Plug::RemoveNic { name: label("net1") }).await?;
+            wired.loses(&extra_tap).await;
+            left.kill().await?;
+            wired.loses(&left_tap).await;
+            assert!(wired.has(&right_tap));
+            right.stop(STOP).await?;
+            wired.loses(&right_tap).await;
+            Ok(())
+        });
     }
 
-    let on = |bridge: &str| Nic {
-        network: NicNetwork::Bridge(BridgeName::new(bridge).unwrap()),
-        ..on_bridge("net0", 1)
-    };
-    let error = open(&on("br7")).unwrap_err();
-    assert!(error.to_string().contains("ip link add br7 type bridge"), "{error}");
-    for other in ["lo", "eth0"] {
-        let error = open(&on(other)).unwrap_err();
-        assert!(matches!(error, TapError::NotABridge { .. }), "{other}: {error:?}");
-    }
+    #[test]
+    fn a_tap_that_cannot_be_had_says_why_and_leaves_nothing() {
+        let wired = Wired::new().unwrap();
+        let vm = VmId::from_uuid(Uuid::new_v4());
+        let open = |nic: &Nic| wired.here(|| open_nic(nic, vm, &networks())).unwrap();
+        for queues in [1, 4] {
+            let mut card = on_bridge("net0", 1);
+            card.queues = queues;
+            let tap = tap_name(vm, &card.name);
+            let taps = open(&card).unwrap();
+            assert_eq!(taps.len(), usize::from(queues));
+            let error = open(&card).unwrap_err();
+            assert!(matches!(error, TapError::NameTaken { .. }), "{error}");
+            assert!(wired.has(&tap), "the failed try has taken the tap away");
+            drop(taps);
+            assert!(!wired.has(&tap), "a tap without descriptors stays");
+        }
 
-    let without_right = || -> Result<TapError> {
-        let mut sets = capabilities(None)?;
-        sets.effective -= CapabilitySet::NET_ADMIN;
-        set_capabilities(None, sets)?;
-        open_nic(&on_bridge("net0", 1), vm, &networks())
-            .err()
-            .context("it was allowed")
-    };
-    let error = wired.here(without_right).unwrap().unwrap();
-    assert!(matches!(error, TapError::NotPermitted { .. }), "{error:?}");
-    assert!(error.to_string().contains("CAP_NET_ADMIN"), "{error}");
-    assert!(
-        !wired.has(&tap_name(vm, &label("net0"))),
-        "a failed try has left its tap"
-    );
+        let on = |bridge: &str| Nic {
+            network: NicNetwork::Bridge(BridgeName::new(bridge).unwrap()),
+            ..on_bridge("net0", 1)
+        };
+        let error = open(&on("br7")).unwrap_err();
+        assert!(error.to_string().contains("ip link add br7 type bridge"), "{error}");
+        for other in ["lo", "eth0"] {
+            let error = open(&on(other)).unwrap_err();
+            assert!(matches!(error, TapError::NotABridge { .. }), "{other}: {error:?}");
+        }
+
+        let without_right = || -> Result<TapError> {
+            let mut sets = capabilities(None)?;
+            sets.effective -= CapabilitySet::NET_ADMIN;
+            set_capabilities(None, sets)?;
+            open_nic(&on_bridge("net0", 1), vm, &networks())
+                .err()
+                .context("it was allowed")
+        };
+        let error = wired.here(without_right).unwrap().unwrap();
+        assert!(matches!(error, TapError::NotPermitted { .. }), "{error:?}");
+        assert!(error.to_string().contains("CAP_NET_ADMIN"), "{error}");
+        assert!(
+            !wired.has(&tap_name(vm, &label("net0"))),
+            "a failed try has left its tap"
+        );
+    }
 }

@@ -119,40 +119,44 @@ fn a_freeze_stops_the_writes_and_leaves_the_disk_in_order_and_a_thaw_lets_them_g
     });
 }
 
-#[test]
-fn a_graceful_stop_leaves_no_journal_to_replay_and_a_kill_does() {
-    at_a_place(async |place| {
-        let data = ext4(&place)?;
-        let started = async |name: &str| -> Result<Machine> {
-            let machine = place.launch(with_data(name, &data)?).await?;
-            machine.cont().await?;
-            has_booted(&machine).await?;
-            Ok(machine)
-        };
-        let writing = async |machine: &Machine| -> Result<()> {
-            let mut lines = Lines::of(machine);
-            words(machine, &["count-data"]).await?;
-            lines.until("data ", 3, "count ").await.map(drop)
-        };
+mod slow {
+    use super::*;
 
-        let first = started("first").await?;
-        let said = said_of_disk(&first).await?;
-        assert!(!tells_of_repair(&said), "{said}");
-        writing(&first).await?;
-        // This kills the process but not the host's page cache: everything that QEMU wrote is in the file.
-        kill_process(Pid::from_raw(first.state().borrow().pid).unwrap(), Signal::KILL)?;
-        until(&first, "gone", SOON, |state| state.phase.is_gone()).await;
-        assert!(needs_recovery(&data)?, "nothing has unmounted");
+    #[test]
+    fn a_graceful_stop_leaves_no_journal_to_replay_and_a_kill_does() {
+        at_a_place(async |place| {
+            let data = ext4(&place)?;
+            let started = async |name: &str| -> Result<Machine> {
+                let machine = place.launch(with_data(name, &data)?).await?;
+                machine.cont().await?;
+                has_booted(&machine).await?;
+                Ok(machine)
+            };
+            let writing = async |machine: &Machine| -> Result<()> {
+                let mut lines = Lines::of(machine);
+                words(machine, &["count-data"]).await?;
+                lines.until("data ", 3, "count ").await.map(drop)
+            };
 
-        let second = started("second").await?;
-        let said = said_of_disk(&second).await?;
-        assert!(tells_of_repair(&said), "{said}");
-        let kept = exec("/bin/cat", &["/data/count"]);
-        let kept = second.agent().exec(&kept, SOON).await?.stdout.bytes;
-        assert!(kept.starts_with(b"count "), "{:?}", String::from_utf8_lossy(&kept));
-        second.stop(STOP).await?;
-        assert_eq!(cause(&second), Some(plasmavmc_types::Exit::Stopped));
-        assert!(!needs_recovery(&data)?, "a graceful stop has to unmount");
-        Ok(())
-    });
+            let first = started("first").await?;
+            let said = said_of_disk(&first).await?;
+            assert!(!tells_of_repair(&said), "{said}");
+            writing(&first).await?;
+            // This kills the process but not the host's page cache: everything that QEMU wrote is in the file.
+            kill_process(Pid::from_raw(first.state().borrow().pid).unwrap(), Signal::KILL)?;
+            until(&first, "gone", SOON, |state| state.phase.is_gone()).await;
+            assert!(needs_recovery(&data)?, "nothing has unmounted");
+
+            let second = started("second").await?;
+            let said = said_of_disk(&second).await?;
+            assert!(tells_of_repair(&said), "{said}");
+            let kept = exec("/bin/cat", &["/data/count"]);
+            let kept = second.agent().exec(&kept, SOON).await?.stdout.bytes;
+            assert!(kept.starts_with(b"count "), "{:?}", String::from_utf8_lossy(&kept));
+            second.stop(STOP).await?;
+            assert_eq!(cause(&second), Some(plasmavmc_types::Exit::Stopped));
+            assert!(!needs_recovery(&data)?, "a graceful stop has to unmount");
+            Ok(())
+        });
+    }
 }

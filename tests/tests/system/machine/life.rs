@@ -96,101 +96,6 @@ fn a_guest_without_an_agent_powers_off_though_it_was_booting_when_it_was_asked()
 }
 
 #[test]
-fn a_guest_that_powers_itself_off_is_told_from_a_qemu_that_dies() {
-    at_a_place(async |place| {
-        let off = place.launch(micro("off", "", |_| {})?).await?;
-        let shot = place.launch(micro("shot", "", |_| {})?).await?;
-        off.cont().await?;
-        has_booted(&off).await?;
-        // The guest may power off before it answers.
-        let _ = words(&off, &["poweroff"]).await;
-        until(&off, "gone", SOON, |state| state.phase.is_gone()).await;
-        assert_eq!(cause(&off), Some(Exit::GuestPoweredOff));
-
-        shot.cont().await?;
-        let pid = Pid::from_raw(shot.state().borrow().pid).unwrap();
-        kill_process(pid, Signal::KILL)?;
-        until(&shot, "gone", SOON, |state| state.phase.is_gone()).await;
-        assert_eq!(cause(&shot), Some(Exit::Signal(9)));
-        Ok(())
-    });
-}
-
-#[test]
-fn a_reset_of_a_paused_vm_leaves_it_paused_and_it_boots_when_it_is_resumed() {
-    at_a_place(async |place| {
-        let machine = place.launch(micro("held", "", |_| {})?).await?;
-        machine.cont().await?;
-        has_booted(&machine).await?;
-        let first = boot_id(&machine).await?;
-        machine.pause().await?;
-        machine.reset().await?;
-        let state = until(&machine, "reset", SOON, |state| state.resets > 0).await;
-        assert_eq!(state.phase, Phase::Paused(PauseCause::Asked));
-        machine.resume().await?;
-        has_booted(&machine).await?;
-        assert_ne!(boot_id(&machine).await?, first, "it has not booted anew");
-
-        // A VM that is not paused continues at once after a reset.
-        let resets = machine.state().borrow().resets;
-        machine.reset().await?;
-        until(&machine, "reset", SOON, |state| state.resets > resets).await;
-        assert_eq!(machine.state().borrow().phase, Phase::Running);
-        machine.kill().await?;
-        Ok(())
-    });
-}
-
-#[test]
-fn a_silent_agent_fails_graceful_actions_fast_and_a_kill_works() {
-    at_a_place(async |place| {
-        let machine = place.launch(micro("mute", "", |_| {})?).await?;
-        machine.cont().await?;
-        has_booted(&machine).await?;
-        words(&machine, &["mute"]).await?;
-        // The agent stops answering a moment after it has confirmed the command.
-        let deadline = std::time::Instant::now() + SOON;
-        while machine.agent().health(Duration::from_secs(3)).await.is_ok() {
-            assert!(std::time::Instant::now() < deadline, "the agent does not fall silent");
-        }
-        let begun = std::time::Instant::now();
-        for attempt in [machine.stop(STOP).await, machine.reboot(STOP).await] {
-            let error = attempt.unwrap_err();
-            assert!(matches!(error, MachineError::AgentSilent { .. }), "{error}");
-        }
-        assert!(
-            begun.elapsed() < Duration::from_secs(10),
-            "it took {:?}",
-            begun.elapsed()
-        );
-        assert_eq!(machine.state().borrow().phase, Phase::Running);
-        machine.kill().await?;
-        assert_eq!(cause(&machine), Some(Exit::Killed));
-        Ok(())
-    });
-}
-
-#[test]
-fn a_guest_whose_agent_hangs_in_the_shutdown_is_given_up_in_time() {
-    const WITHIN: Duration = Duration::from_secs(6);
-    at_a_place(async |place| {
-        let machine = place.launch(micro("hung", "", |_| {})?).await?;
-        machine.cont().await?;
-        has_booted(&machine).await?;
-        let hangs = b"#!/bin/sh\nexec sleep 100000\n";
-        machine.agent().write_file("/bin/shutdown", hangs, SOON).await?;
-        let begun = std::time::Instant::now();
-        let error = machine.stop(WITHIN).await.unwrap_err();
-        assert!(matches!(error, MachineError::DidNotPowerOff { .. }), "{error}");
-        // The agent alone is waited for up to 3 s.
-        let took = begun.elapsed();
-        assert!(took < WITHIN + Duration::from_secs(2), "it took {took:?}");
-        machine.kill().await?;
-        Ok(())
-    });
-}
-
-#[test]
 fn without_an_agent_by_policy_the_acpi_button_is_pressed() {
     at_a_place(async |place| {
         let machine = place
@@ -202,4 +107,103 @@ fn without_an_agent_by_policy_the_acpi_button_is_pressed() {
         assert_eq!(cause(&machine), Some(Exit::Stopped));
         Ok(())
     });
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_guest_that_powers_itself_off_is_told_from_a_qemu_that_dies() {
+        at_a_place(async |place| {
+            let off = place.launch(micro("off", "", |_| {})?).await?;
+            let shot = place.launch(micro("shot", "", |_| {})?).await?;
+            off.cont().await?;
+            has_booted(&off).await?;
+            // The guest may power off before it answers.
+            let _ = words(&off, &["poweroff"]).await;
+            until(&off, "gone", SOON, |state| state.phase.is_gone()).await;
+            assert_eq!(cause(&off), Some(Exit::GuestPoweredOff));
+
+            shot.cont().await?;
+            let pid = Pid::from_raw(shot.state().borrow().pid).unwrap();
+            kill_process(pid, Signal::KILL)?;
+            until(&shot, "gone", SOON, |state| state.phase.is_gone()).await;
+            assert_eq!(cause(&shot), Some(Exit::Signal(9)));
+            Ok(())
+        });
+    }
+
+    #[test]
+    fn a_reset_of_a_paused_vm_leaves_it_paused_and_it_boots_when_it_is_resumed() {
+        at_a_place(async |place| {
+            let machine = place.launch(micro("held", "", |_| {})?).await?;
+            machine.cont().await?;
+            has_booted(&machine).await?;
+            let first = boot_id(&machine).await?;
+            machine.pause().await?;
+            machine.reset().await?;
+            let state = until(&machine, "reset", SOON, |state| state.resets > 0).await;
+            assert_eq!(state.phase, Phase::Paused(PauseCause::Asked));
+            machine.resume().await?;
+            has_booted(&machine).await?;
+            assert_ne!(boot_id(&machine).await?, first, "it has not booted anew");
+
+            // A VM that is not paused continues at once after a reset.
+            let resets = machine.state().borrow().resets;
+            machine.reset().await?;
+            until(&machine, "reset", SOON, |state| state.resets > resets).await;
+            assert_eq!(machine.state().borrow().phase, Phase::Running);
+            machine.kill().await?;
+            Ok(())
+        });
+    }
+
+    #[test]
+    fn a_silent_agent_fails_graceful_actions_fast_and_a_kill_works() {
+        at_a_place(async |place| {
+            let machine = place.launch(micro("mute", "", |_| {})?).await?;
+            machine.cont().await?;
+            has_booted(&machine).await?;
+            words(&machine, &["mute"]).await?;
+            // The agent stops answering a moment after it has confirmed the command.
+            let deadline = std::time::Instant::now() + SOON;
+            while machine.agent().health(Duration::from_secs(3)).await.is_ok() {
+                assert!(std::time::Instant::now() < deadline, "the agent does not fall silent");
+            }
+            let begun = std::time::Instant::now();
+            for attempt in [machine.stop(STOP).await, machine.reboot(STOP).await] {
+                let error = attempt.unwrap_err();
+                assert!(matches!(error, MachineError::AgentSilent { .. }), "{error}");
+            }
+            assert!(
+                begun.elapsed() < Duration::from_secs(10),
+                "it took {:?}",
+                begun.elapsed()
+            );
+            assert_eq!(machine.state().borrow().phase, Phase::Running);
+            machine.kill().await?;
+            assert_eq!(cause(&machine), Some(Exit::Killed));
+            Ok(())
+        });
+    }
+
+    #[test]
+    fn a_guest_whose_agent_hangs_in_the_shutdown_is_given_up_in_time() {
+        const WITHIN: Duration = Duration::from_secs(6);
+        at_a_place(async |place| {
+            let machine = place.launch(micro("hung", "", |_| {})?).await?;
+            machine.cont().await?;
+            has_booted(&machine).await?;
+            let hangs = b"#!/bin/sh\nexec sleep 100000\n";
+            machine.agent().write_file("/bin/shutdown", hangs, SOON).await?;
+            let begun = std::time::Instant::now();
+            let error = machine.stop(WITHIN).await.unwrap_err();
+            assert!(matches!(error, MachineError::DidNotPowerOff { .. }), "{error}");
+            // The agent alone is waited for up to 3 s.
+            let took = begun.elapsed();
+            assert!(took < WITHIN + Duration::from_secs(2), "it took {took:?}");
+            machine.kill().await?;
+            Ok(())
+        });
+    }
 }

@@ -29,47 +29,51 @@ async fn reading(machine: &Machine, what: &str) -> Result<Duration> {
     Ok(begun.elapsed())
 }
 
-#[test]
-fn a_limited_disk_is_slower_and_can_still_grow_and_go() {
-    at_a_place(async |place| {
-        let images = QemuImg::find(None).await?;
-        let image = place.directory().join("slow.qcow2");
-        images
-            .create("disks[0].location", &image, DiskFormat::Qcow2, SIZE_MB)
-            .await?;
-        let free = disk("slow", &image, DiskFormat::Qcow2, SIZE_MB)?;
-        let slow = Disk {
-            bandwidth_mb: NonZeroU64::new(4),
-            ..free.clone()
-        };
-        let spec = micro("limits", "", |fields| fields.disks.push(slow.clone()))?;
-        let machine = place.launch(spec).await?;
-        machine.cont().await?;
-        has_booted(&machine).await?;
+mod slow {
+    use super::*;
 
-        let limited_bytes = reading(&machine, ALL).await?;
-        machine.plug(Plug::LimitDisk { disk: free.clone() }).await?;
-        let times = [reading(&machine, ALL).await?, reading(&machine, HERE_AND_THERE).await?];
-        let few = Disk {
-            iops: NonZeroU32::new(4),
-            ..free
-        };
-        machine.plug(Plug::LimitDisk { disk: few }).await?;
-        let limited_reads = reading(&machine, HERE_AND_THERE).await?;
-        for (limited, free) in [limited_bytes, limited_reads].into_iter().zip(times) {
-            ensure!(limited > free * 2, "{limited:?} with a limit, {free:?} without");
-        }
+    #[test]
+    fn a_limited_disk_is_slower_and_can_still_grow_and_go() {
+        at_a_place(async |place| {
+            let images = QemuImg::find(None).await?;
+            let image = place.directory().join("slow.qcow2");
+            images
+                .create("disks[0].location", &image, DiskFormat::Qcow2, SIZE_MB)
+                .await?;
+            let free = disk("slow", &image, DiskFormat::Qcow2, SIZE_MB)?;
+            let slow = Disk {
+                bandwidth_mb: NonZeroU64::new(4),
+                ..free.clone()
+            };
+            let spec = micro("limits", "", |fields| fields.disks.push(slow.clone()))?;
+            let machine = place.launch(spec).await?;
+            machine.cont().await?;
+            has_booted(&machine).await?;
 
-        let name = slow.name;
-        let size_mb = 2 * SIZE_MB;
-        machine
-            .plug(Plug::ResizeDisk {
-                name: name.clone(),
-                size_mb,
-            })
-            .await?;
-        machine.plug(Plug::RemoveDisk { name }).await?;
-        machine.kill().await?;
-        Ok(())
-    });
+            let limited_bytes = reading(&machine, ALL).await?;
+            machine.plug(Plug::LimitDisk { disk: free.clone() }).await?;
+            let times = [reading(&machine, ALL).await?, reading(&machine, HERE_AND_THERE).await?];
+            let few = Disk {
+                iops: NonZeroU32::new(4),
+                ..free
+            };
+            machine.plug(Plug::LimitDisk { disk: few }).await?;
+            let limited_reads = reading(&machine, HERE_AND_THERE).await?;
+            for (limited, free) in [limited_bytes, limited_reads].into_iter().zip(times) {
+                ensure!(limited > free * 2, "{limited:?} with a limit, {free:?} without");
+            }
+
+            let name = slow.name;
+            let size_mb = 2 * SIZE_MB;
+            machine
+                .plug(Plug::ResizeDisk {
+                    name: name.clone(),
+                    size_mb,
+                })
+                .await?;
+            machine.plug(Plug::RemoveDisk { name }).await?;
+            machine.kill().await?;
+            Ok(())
+        });
+    }
 }

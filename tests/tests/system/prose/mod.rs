@@ -1,6 +1,7 @@
 //! Follows the documentation like a new user: runs the commands of README and runbooks as printed, on hosts without our
 //! software.
 
+mod runbooks;
 mod upgrade;
 
 use std::os::unix::fs::symlink;
@@ -13,13 +14,8 @@ use plasmavmc_tests::cluster::{PUBLISHER, Programs, Publisher, measured, offer};
 use plasmavmc_tests::prose::{Block, Home, NAMES, Place, blocks};
 use plasmavmc_tests::vms::debian_disk;
 
+const PACKAGE_ENV: &str = "PLASMAVMC_PACKAGE";
 const GRPCURL_ENV: &str = "PLASMAVMC_GRPCURL";
-/// Set it to write the measured values into the runbooks.
-const WRITE_ENV: &str = "PLASMAVMC_WRITE_RUNBOOKS";
-/// The marker behind a figure of the overview: it names the runbook, and the rows whose worst value it shows.
-const WORST: (&str, &str) = ("<!-- worst of ", " -->");
-const OVERVIEW: &str = "runbooks/README.md";
-const TABLE: (&str, &str) = ("<!-- measured: begin -->\n", "<!-- measured: end -->\n");
 /// How long the demo's processes may take to end with it.
 const ENDS_WITHIN: Duration = Duration::from_secs(20);
 
@@ -69,7 +65,7 @@ fn built() -> Result<PathBuf> {
     Ok(directory.canonicalize()?)
 }
 
-/// The binary that cargo xtask downloaded, or an installed one.
+/// The binary that `cargo xtask setup` downloaded, or an installed one.
 fn grpcurl() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os(GRPCURL_ENV) {
         return Ok(PathBuf::from(path));
@@ -109,8 +105,8 @@ fn developer() -> Result<Home> {
     Ok(home)
 }
 
-#[test]
-fn the_readme_and_the_runbooks_of_a_cluster_on_one_machine_do_what_they_print() -> Result<()> {
+/// Types the README, except for what needs the package, and then `more` while its demo runs.
+fn with_the_demo(more: impl FnOnce(&Home) -> Result<()>) -> Result<()> {
     let home = developer()?;
     let mut terminal = None;
     for block in commands("README.md")?.into_iter().filter(|block| !needs_package(block)) {
@@ -120,67 +116,17 @@ fn the_readme_and_the_runbooks_of_a_cluster_on_one_machine_do_what_they_print() 
         }
     }
     let terminal = terminal.context("README.md opens no terminal")?;
-    if std::env::var_os(WRITE_ENV).is_none() {
-        // Other tests fail the servers that the scripts then leave out.
-        home.type_in(&here("export QUICK=yes"))?;
-    }
-    runbooks_do_what_they_print(
-        &home,
-        &[
-            "1-create-through-any-node",
-            "2-server-killed",
-            "3-server-restarted",
-            "4-qemu-killed",
-            "5-agent-gate",
-            "6-host-dies",
-            "7-host-cut-off",
-            "8-power-loss",
-            "9-quorum-lost",
-            "11-clock-jump",
-            "12-host-reboot",
-        ],
-    )?;
-    note_worst()?;
-    // VMs that ran before the last runbook are running again after a moment.
-    home.quietly(0, "timeout 60 bash -c 'until pgrep qemu-system; do sleep 0.1; done'")
+    more(&home)?;
+    // Ctrl-C has to end a QEMU, too. VMs that were stopped by a failure are running again after a moment.
+    home.quietly(0, &until_done("pgrep qemu-system"))
         .with_context(|| format!("nothing ran: {:?}", home.processes(0)))?;
     terminal.interrupt()?;
     home.until_quiet(0, ENDS_WITHIN).with_context(|| terminal.printed())
 }
 
 #[test]
-fn the_runbooks_that_make_a_cluster_of_their_own_do_what_they_print() -> Result<()> {
-    let home = Home::build(1)?;
-    let programs = Programs::find()?;
-    home.provide(0, &grpcurl()?, "grpcurl")?;
-    home.provide(0, &programs.server, "plasmavmc-server")?;
-    home.provide(0, &programs.guard, "plasmavmc-guard")?;
-    home.quietly(0, &format!("cd '{}'; pwd >/root/.directory", checkout().display()))?;
-    let names = ["10-disk-slow-or-full", "lost-majority", "two-hosts-and-a-witness"];
-    runbooks_do_what_they_print(&home, &names)?;
-    note_worst()?;
-    home.until_quiet(0, ENDS_WITHIN)
-}
-
-/// Runs the commands of runbooks, and records what their scripts measured.
-fn runbooks_do_what_they_print(home: &Home, names: &[&str]) -> Result<()> {
-    for name in names {
-        let file = format!("runbooks/{name}.md");
-        for block in commands(&file)? {
-            let printed = home.type_in(&block).context(file.clone())?;
-            note_measured(&file, &printed)?;
-        }
-    }
-    Ok(())
-}
-
-#[test]
-fn the_overview_of_the_runbooks_has_the_worst_figures_that_they_have() -> Result<()> {
-    note_worst()?;
-    let found = std::fs::read_to_string(checkout().join(OVERVIEW))?;
-    ensure!(found.contains(WORST.0), "{OVERVIEW} has no figures");
-    ensure!(found == overview()?, "{OVERVIEW} has other figures: set {WRITE_ENV}");
-    Ok(())
+fn the_demo_of_the_readme_does_what_it_prints() -> Result<()> {
+    with_the_demo(|_| Ok(()))
 }
 
 /// Whether these are the first steps in the README, for which a host needs the package.
@@ -241,7 +187,7 @@ async fn a_newcomer_logs_in(home: &Home) -> Result<()> {
 /// Installs the package for somebody who has an SSH key. Only the list of images differs from what users have, because
 /// hosts of tests have no internet.
 fn install_for_a_newcomer(home: &Home) -> Result<()> {
-    let package = packed("deb")?;
+    let package = package()?;
     let name = name_of(&package)?;
     home.bring(&package, &name)?;
     // The root of the host is in memory, which has no room for images.
@@ -296,7 +242,7 @@ fn three_hosts(package: &Path) -> Result<Home> {
 
 /// Types a runbook on such hosts. Returns them, and the name of the package.
 fn typed_on_three_hosts(runbook: &str) -> Result<(Home, String)> {
-    let package = packed("deb")?;
+    let package = package()?;
     let home = three_hosts(&package)?;
     for block in commands(runbook)? {
         let first_line = block.script.lines().next().unwrap_or_default();
@@ -319,16 +265,6 @@ fn three_hosts_at_home_become_a_cluster_as_the_runbook_prints_it() -> Result<()>
     let (home, package) = typed_on_three_hosts("runbooks/three-hosts-at-home.md")?;
     vms_leave_at_a_shutdown(&home)?;
     no_step_of_the_package_touches_a_vm(&home, &package)
-}
-
-#[test]
-fn a_vm_with_two_copies_survives_its_host_as_the_runbook_prints_it() -> Result<()> {
-    typed_on_three_hosts("runbooks/a-vm-survives-its-host.md").map(drop)
-}
-
-#[test]
-fn a_destroyed_cluster_comes_back_from_its_backups_as_the_runbook_prints_it() -> Result<()> {
-    typed_on_three_hosts("runbooks/cluster-destroyed.md").map(drop)
 }
 
 /// Tests the second unit of the package. Only two hosts are left, so the cluster needs both for every decision.
@@ -402,79 +338,22 @@ fn name_of(path: &Path) -> Result<String> {
     Ok(name.to_string_lossy().into_owned())
 }
 
-/// The package of this build, made from the programs that were built for the tests.
-fn packed(extension: &str) -> Result<PathBuf> {
-    let built = built()?;
-    let output = std::process::Command::new(built.join("xtask"))
-        .args(["package", "--debug"])
-        .current_dir(checkout())
-        .env("CARGO_TARGET_DIR", built.parent().context("no target directory")?)
-        .output()
-        .context("starting xtask")?;
-    let (out, err) = (
-        String::from_utf8_lossy(&output.stdout),
-        String::from_utf8_lossy(&output.stderr),
-    );
-    ensure!(output.status.success(), "xtask package: {out}{err}");
-    let mut files = out.lines().map(PathBuf::from);
-    files
-        .find(|path| path.extension().is_some_and(|found| found == extension))
-        .with_context(|| format!("no .{extension} in {out}"))
+/// The package of this build, which all tests share.
+fn package() -> Result<PathBuf> {
+    let package = std::env::var_os(PACKAGE_ENV).map(PathBuf::from);
+    package.context("this test installs a package: run it with `cargo xtask test NAME`, which packs one")
 }
 
-/// Writes the last table that a script printed into its runbook, if this is enabled.
-fn note_measured(file: &str, printed: &str) -> Result<()> {
-    let Some(table) = printed.find("| what | took |").map(|at| &printed[at..]) else {
-        return Ok(());
-    };
-    let rows = table.lines().take_while(|line| line.starts_with('|')).count();
-    ensure!(rows > 2, "{file}: the script measured nothing:\n{printed}");
-    if std::env::var_os(WRITE_ENV).is_none() {
-        return Ok(());
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_vm_with_two_copies_survives_its_host_as_the_runbook_prints_it() -> Result<()> {
+        typed_on_three_hosts("runbooks/a-vm-survives-its-host.md").map(drop)
     }
-    let path = checkout().join(file);
-    let text = std::fs::read_to_string(&path)?;
-    let (head, rest) = text
-        .split_once(TABLE.0)
-        .with_context(|| format!("{file} has no table"))?;
-    let (_, tail) = rest
-        .split_once(TABLE.1)
-        .with_context(|| format!("{file} has no end of its table"))?;
-    let table: String = table.lines().take(rows).map(|line| format!("{line}\n")).collect();
-    std::fs::write(&path, format!("{head}{}\n{table}\n{}{tail}", TABLE.0, TABLE.1))?;
-    Ok(())
-}
 
-/// Writes the worst figures into the overview, if this is enabled.
-fn note_worst() -> Result<()> {
-    if std::env::var_os(WRITE_ENV).is_some() {
-        std::fs::write(checkout().join(OVERVIEW), overview()?)?;
+    #[test]
+    fn a_destroyed_cluster_comes_back_from_its_backups_as_the_runbook_prints_it() -> Result<()> {
+        typed_on_three_hosts("runbooks/cluster-destroyed.md").map(drop)
     }
-    Ok(())
-}
-
-/// The overview with the current figures of the runbooks.
-fn overview() -> Result<String> {
-    let text = std::fs::read_to_string(checkout().join(OVERVIEW))?;
-    let mut pieces = text.split(WORST.0);
-    let mut filled = pieces.next().unwrap_or_default().to_owned();
-    for piece in pieces {
-        let (mark, rest) = piece.split_once(WORST.1).context("a mark has no end")?;
-        let (runbook, rows) = mark.split_once(": ").context("a mark names no rows")?;
-        let figure = filled.strip_suffix(" s").and_then(|text| text.rsplit_once(' '));
-        let (kept, _) = figure.with_context(|| format!("no figure stands before {mark:?}"))?;
-        let worst = worst(runbook, rows)?;
-        filled = format!("{kept} {worst:.1} s{}{mark}{}{rest}", WORST.0, WORST.1);
-    }
-    Ok(filled)
-}
-
-/// The worst value, in seconds.
-fn worst(runbook: &str, rows: &str) -> Result<f64> {
-    let text = std::fs::read_to_string(checkout().join(format!("runbooks/{runbook}.md")))?;
-    let found = text.lines().filter(|line| line.starts_with('|') && line.contains(rows));
-    let figures = found.filter_map(|line| line.strip_suffix(" s |")?.rsplit(' ').next()?.parse::<f64>().ok());
-    figures
-        .reduce(f64::max)
-        .with_context(|| format!("runbooks/{runbook}.md has no row with {rows:?}"))
 }

@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use plasmavmc_tests::prose::{Home, NAMES};
 
-use super::{commands, here, name_of, packed, three_hosts, until_done};
+use super::{commands, here, name_of, package, three_hosts, until_done};
 
 /// Names the package of an earlier build. The cluster then begins with it, and gets this build by hand first.
 const EARLIER_ENV: &str = "PLASMAVMC_EARLIER_PACKAGE";
@@ -28,70 +28,6 @@ const CREATE: &str = "plasmavmc vm create on-$host --vcpus 1 --memory 128M --dis
     --cmdline \"$(</srv/guest-cmdline)\"";
 /// The count is only in the guest's memory.
 const COUNTS: &str = "(while :; do echo $((n += 1)) >/next; mv /next /count; usleep 100000; done) >/dev/null 2>&1 &";
-
-#[test]
-fn all_hosts_are_upgraded_and_no_guest_restarts() -> Result<()> {
-    let package = packed("deb")?;
-    let home = three_hosts(&package)?;
-    let earlier = std::env::var(EARLIER_ENV).ok();
-    let this = format!("./{}", name_of(&package)?);
-    if let Some(earlier) = &earlier {
-        home.bring(Path::new(earlier), "earlier.deb")?;
-    }
-    form(&home, if earlier.is_some() { "./earlier.deb" } else { &this })?;
-    let qemus = || [0, 1, 2].map(|host| home.qemus(host));
-    let (processes, mut counts) = (qemus(), counted(&home, [0; 3])?);
-    for host in (0..3).filter(|_| earlier.is_some()) {
-        home.quietly(
-            host,
-            &format!("cd /root; apt-get install --yes --reinstall --no-install-recommends {this}"),
-        )?;
-        until_protected(&home, host)?;
-        counts = counted(&home, counts)?;
-    }
-
-    repack(&home, &package, "0.1.1")?;
-    for (file, why) in [
-        ("older.deb", "0.0.1 is older"),
-        ("other.deb", "not plasmavmc"),
-        ("guest-cmdline", "no Debian package"),
-    ] {
-        refused(&home, file, why)?;
-    }
-    home.quietly(
-        0,
-        "cd /root; if plasmavmc cluster upgrade plasmavmc_0.1.1_amd64.deb </dev/null; then false; fi",
-    )?;
-    // With the server that the command talks to.
-    home.quietly(0, "echo nonsense >>/etc/plasmavmc/server.toml")?;
-    refused(
-        &home,
-        "plasmavmc_0.1.1_amd64.deb",
-        "host alpha: the new server would not start",
-    )?;
-    home.quietly(0, "sed -i '$d' /etc/plasmavmc/server.toml")?;
-    home.quietly(1, "touch /refuse")?;
-    refused(
-        &home,
-        "plasmavmc_0.1.1_amd64.deb --host beta",
-        "stops at host beta: apt-get has failed",
-    )?;
-    home.quietly(1, "rm /refuse")?;
-    have(&home, ["0.1.0"; 3])?;
-
-    for block in commands("runbooks/upgrade.md")? {
-        home.type_in(&block)?;
-    }
-    have(&home, ["0.1.1"; 3])?;
-    counts = counted(&home, counts)?;
-    ensure!(qemus() == processes, "{processes:?} ran before, now {:?}", qemus());
-
-    if earlier.is_some() {
-        // That build may be from before migrations, and then its QEMUs cannot migrate.
-        return Ok(());
-    }
-    with_a_drain(&home, &package, counts)
-}
 
 fn with_a_drain(home: &Home, package: &Path, counts: [u64; 3]) -> Result<()> {
     let before = home.qemus(1);
@@ -174,4 +110,72 @@ fn have(home: &Home, versions: [&str; 3]) -> Result<()> {
         home.quietly(host, &script).context(NAMES[host])?;
     }
     Ok(())
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn all_hosts_are_upgraded_and_no_guest_restarts() -> Result<()> {
+        let package = package()?;
+        let home = three_hosts(&package)?;
+        let earlier = std::env::var(EARLIER_ENV).ok();
+        let this = format!("./{}", name_of(&package)?);
+        if let Some(earlier) = &earlier {
+            home.bring(Path::new(earlier), "earlier.deb")?;
+        }
+        form(&home, if earlier.is_some() { "./earlier.deb" } else { &this })?;
+        let qemus = || [0, 1, 2].map(|host| home.qemus(host));
+        let (processes, mut counts) = (qemus(), counted(&home, [0; 3])?);
+        for host in (0..3).filter(|_| earlier.is_some()) {
+            home.quietly(
+                host,
+                &format!("cd /root; apt-get install --yes --reinstall --no-install-recommends {this}"),
+            )?;
+            until_protected(&home, host)?;
+            counts = counted(&home, counts)?;
+        }
+
+        repack(&home, &package, "0.1.1")?;
+        for (file, why) in [
+            ("older.deb", "0.0.1 is older"),
+            ("other.deb", "not plasmavmc"),
+            ("guest-cmdline", "no Debian package"),
+        ] {
+            refused(&home, file, why)?;
+        }
+        home.quietly(
+            0,
+            "cd /root; if plasmavmc cluster upgrade plasmavmc_0.1.1_amd64.deb </dev/null; then false; fi",
+        )?;
+        // With the server that the command talks to.
+        home.quietly(0, "echo nonsense >>/etc/plasmavmc/server.toml")?;
+        refused(
+            &home,
+            "plasmavmc_0.1.1_amd64.deb",
+            "host alpha: the new server would not start",
+        )?;
+        home.quietly(0, "sed -i '$d' /etc/plasmavmc/server.toml")?;
+        home.quietly(1, "touch /refuse")?;
+        refused(
+            &home,
+            "plasmavmc_0.1.1_amd64.deb --host beta",
+            "stops at host beta: apt-get has failed",
+        )?;
+        home.quietly(1, "rm /refuse")?;
+        have(&home, ["0.1.0"; 3])?;
+
+        for block in commands("runbooks/upgrade.md")? {
+            home.type_in(&block)?;
+        }
+        have(&home, ["0.1.1"; 3])?;
+        counts = counted(&home, counts)?;
+        ensure!(qemus() == processes, "{processes:?} ran before, now {:?}", qemus());
+
+        if earlier.is_some() {
+            // That build may be from before migrations, and then its QEMUs cannot migrate.
+            return Ok(());
+        }
+        with_a_drain(&home, &package, counts)
+    }
 }

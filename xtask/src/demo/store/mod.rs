@@ -11,10 +11,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 
+use crate::build::{self, Targets};
 use crate::checkout::{Checkout, Profile};
 use crate::deadline::Interrupt;
-use crate::setup::{self, Purpose};
-use crate::step;
 use client::Client;
 use cluster::Cluster;
 
@@ -25,11 +24,7 @@ const PREFIX: &str = "demo/";
 const WRITES_RESUME_WITHIN: Duration = Duration::from_secs(30);
 
 pub fn run(checkout: &Checkout, check: bool) -> Result<ExitCode> {
-    setup::ensure(checkout, Purpose::Store)?;
-    step::run(
-        "build chainfire",
-        &mut checkout.cargo(&["build", "--package", "chainfire", "--bins"]),
-    )?;
+    build::run(checkout, Profile::Dev, Targets::Programs(&["chainfire"]))?;
     let interrupt = Interrupt::install()?;
     let mut cluster = Cluster::new(checkout.binary(Profile::Dev, "chainfire"), interrupt.clone())?;
     if let Err(error) = play(&mut cluster) {

@@ -1,0 +1,73 @@
+//! The one build that `demo`, `check`, `test`, `prove`, `torture`, `bench` and `sim` share.
+//!
+//! Cargo compiles a crate again for each set of features. So every command selects the whole workspace, and only the
+//! targets differ.
+
+use std::process::Command;
+
+use anyhow::Result;
+
+use crate::checkout::{Checkout, Profile};
+use crate::step;
+
+/// What is installed on a host.
+pub const PRODUCT: [&str; 4] = ["plasmavmc-server", "plasmavmc-guard", "plasmavmc-backup", "plasmavmc"];
+
+/// What to build.
+#[derive(Debug, Clone, Copy)]
+pub enum Targets<'a> {
+    Programs(&'a [&'a str]),
+    AllPrograms,
+    ProgramsAndTests,
+}
+
+pub fn run(checkout: &Checkout, profile: Profile, targets: Targets<'_>) -> Result<()> {
+    // With an example among the targets, cargo enables the features of dev-dependencies, as it does for tests.
+    let mut cargo = checkout.cargo(&["build", "--workspace", "--example", "descriptors"]);
+    cargo.args(["--profile", profile.name()]);
+    let what = match targets {
+        Targets::Programs(names) => {
+            cargo.args(names.iter().map(|name| format!("--bin={name}")));
+            if names.is_empty() {
+                "the descriptors of the API".to_owned()
+            } else {
+                names.join(", ")
+            }
+        }
+        Targets::AllPrograms => {
+            cargo.arg("--bins");
+            "all programs".to_owned()
+        }
+        Targets::ProgramsAndTests => {
+            cargo.args(["--bins", "--tests"]);
+            "all programs and tests".to_owned()
+        }
+    };
+    step::run(&format!("build {what} (the first build takes minutes)"), &mut cargo)
+}
+
+/// Tells a test or benchmark where the programs and guests of this build are.
+pub fn export(checkout: &Checkout, profile: Profile, command: &mut Command) {
+    for (variable, name) in [
+        ("CHAINFIRE_BIN", "chainfire"),
+        ("PLASMAVMC_GUARD_BIN", "plasmavmc-guard"),
+        ("PLASMAVMC_SERVER_BIN", "plasmavmc-server"),
+        ("PLASMAVMC_CLI_BIN", "plasmavmc"),
+        ("PLASMAVMC_AGENT_BIN", "plasmavmc-agent"),
+    ] {
+        command.env(variable, checkout.binary(profile, name));
+    }
+    let tools = [
+        ("PLASMAVMC_NODE", crate::setup::node(checkout).map(|node| node.program)),
+        ("PLASMAVMC_GRPCURL", crate::setup::grpcurl(checkout)),
+        ("ETCD_BIN", crate::setup::etcd_program(checkout, "etcd")),
+        ("ETCDCTL_BIN", crate::setup::etcd_program(checkout, "etcdctl")),
+    ];
+    let installed = tools
+        .into_iter()
+        .filter_map(|(variable, path)| Some((variable, path.ok()?)));
+    command
+        .envs(installed)
+        .env("PLASMAVMC_GUESTS", checkout.guests())
+        .current_dir(&checkout.root);
+}

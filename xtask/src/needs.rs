@@ -1,0 +1,52 @@
+//! What tests and proofs need besides the build: programs of others, and guests.
+
+use anyhow::{Result, anyhow};
+use serde::Deserialize;
+
+use crate::checkout::Checkout;
+use crate::guest;
+use crate::setup::{self, Purpose};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Need {
+    /// QEMU, the micro guest, and the tools for hosts in namespaces.
+    Lab,
+    /// The Debian guest.
+    Debian,
+    /// The Debian guest, and packages that it can install.
+    Mirror,
+    /// Chromium, and the scripts that drive it.
+    Browser,
+    Etcd,
+    Libvirt,
+    Nextest,
+}
+
+pub fn ensure(checkout: &Checkout, needs: &[Need]) -> Result<()> {
+    needs.iter().try_for_each(|need| match need {
+        Need::Lab => setup::ensure(checkout, Purpose::Lab).and_then(|()| guest::ensure_micro(checkout)),
+        Need::Debian => guest::ensure_debian(checkout),
+        Need::Mirror => guest::ensure_mirror(checkout),
+        Need::Browser => setup::ensure(checkout, Purpose::Browser),
+        Need::Etcd => setup::ensure(checkout, Purpose::Etcd),
+        Need::Libvirt => setup::ensure(checkout, Purpose::Libvirt),
+        Need::Nextest => setup::ensure(checkout, Purpose::Nextest),
+    })
+}
+
+/// Runs `install`, which mostly waits for downloads, while `compile` uses the processors.
+pub fn while_compiling<T>(
+    install: impl FnOnce() -> Result<()> + Send,
+    compile: impl FnOnce() -> Result<T>,
+) -> Result<T> {
+    std::thread::scope(|scope| {
+        // The user need not wait for the end of the build to learn of a failure.
+        let installing = scope.spawn(|| install().inspect_err(|error| eprintln!("error: {error:#}")));
+        let compiled = compile();
+        let installed = installing
+            .join()
+            .map_err(|_| anyhow!("the installation has panicked"))?;
+        installed.and(compiled)
+    })
+}

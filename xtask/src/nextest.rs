@@ -1,0 +1,117 @@
+//! Runs tests that are already built with cargo-nextest, which gives each its own process, a timeout and a record.
+//!
+//! nextest gets the list of test programs as a file. So it never calls cargo, and can run as root.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
+
+use crate::checkout::{Checkout, Profile};
+use crate::{build, package, setup};
+
+pub struct Nextest<'a> {
+    checkout: &'a Checkout,
+    profile: Profile,
+    program: PathBuf,
+    metadata: PathBuf,
+    binaries: PathBuf,
+    package: Option<PathBuf>,
+}
+
+impl<'a> Nextest<'a> {
+    pub fn prepare(checkout: &'a Checkout, profile: Profile) -> Result<Self> {
+        let program = setup::NEXTEST.find(checkout)?;
+        let metadata = checkout.binary(profile, "cargo-metadata.json");
+        save_output(
+            checkout.cargo(&["metadata", "--format-version=1", "--all-features"]),
+            &metadata,
+        )?;
+        let binaries = checkout.binary(profile, "test-binaries.json");
+        let mut list = Command::new(&program);
+        list.current_dir(&checkout.root)
+            .args(["nextest", "list", "--workspace", "--tests", "--cargo-quiet"])
+            .args(["--cargo-profile", profile.name()])
+            .args(["--list-type=binaries-only", "--message-format=json"]);
+        save_output(list, &binaries)?;
+        Ok(Self {
+            checkout,
+            profile,
+            program,
+            metadata,
+            binaries,
+            package: None,
+        })
+    }
+
+    /// Packs the one Debian package that all tests install.
+    pub fn pack(&mut self) -> Result<()> {
+        self.package = Some(package::for_tests(self.checkout, self.profile)?);
+        Ok(())
+    }
+
+    /// `profile` is one of `.config/nextest.toml`.
+    pub fn command(&self, profile: &str) -> Command {
+        let mut command = Command::new(&self.program);
+        command
+            .args(["nextest", "run", "--profile", profile])
+            .args(["--test-threads", &threads().to_string()])
+            .arg("--cargo-metadata")
+            .arg(&self.metadata)
+            .arg("--binaries-metadata")
+            .arg(&self.binaries)
+            .envs(self.package.iter().map(|package| ("PLASMAVMC_PACKAGE", package)));
+        build::export(self.checkout, self.profile, &mut command);
+        command
+    }
+
+    /// Where a run with this profile records its tests. nextest ignores a target directory in another place.
+    pub fn record(&self, profile: &str) -> PathBuf {
+        self.checkout
+            .root
+            .join("target/nextest")
+            .join(profile)
+            .join("junit.xml")
+    }
+}
+
+/// More tests than CPUs, because long tests spend half of their time waiting: for guests to boot, or for hosts to be
+/// fenced.
+fn threads() -> usize {
+    std::thread::available_parallelism().map_or(2, |cores| cores.get() + cores.get().div_ceil(2))
+}
+
+fn save_output(mut command: Command, file: &Path) -> Result<()> {
+    let output = command.stderr(Stdio::inherit()).output();
+    let output = output.with_context(|| format!("cannot start {}", command.get_program().display()))?;
+    ensure!(output.status.success(), "cannot list the tests: {}", output.status);
+    std::fs::write(file, output.stdout).with_context(|| format!("cannot write {}", file.display()))
+}
+
+/// Reads a record. Returns the number of tests that passed, and the names of the others.
+pub fn read_record(junit: &str) -> (u64, Vec<String>) {
+    let (mut passed, mut failed) = (0, Vec::new());
+    for case in junit.split("<testcase name=\"").skip(1) {
+        // The output of a test is escaped, so it cannot contain these.
+        if case.contains("<failure") || case.contains("<error") {
+            failed.extend(case.split('"').next().map(str::to_owned));
+        } else {
+            passed += 1;
+        }
+    }
+    (passed, failed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_names_the_tests_that_failed() {
+        let junit = r#"<testsuite name="s" tests="3">
+            <testcase name="a::good" time="1"><system-out>&lt;failure</system-out></testcase>
+            <testcase name="a::bad" time="2"><failure type="test timeout"/></testcase>
+            <testcase name="b::good" time="3"/></testsuite>"#;
+        assert_eq!(read_record(junit), (2, vec!["a::bad".to_owned()]));
+    }
+}

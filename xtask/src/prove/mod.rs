@@ -1,0 +1,159 @@
+//! `prove`: runs the kinds of `tests/proofs.toml`, checks their bars, and records their figures.
+//!
+//! ```text
+//!   tests/proofs.toml --> run (a program, or nextest) --> Outcome --> the last line of stdout
+//!                                                            +--record--> docs/proofs.json --> docs/BENCHMARKS.md
+//! ```
+//! Must never: count a kind as passed that printed no result, or record a quick run.
+
+mod outcome;
+mod record;
+mod run;
+
+use std::process::{Command, ExitCode};
+
+use anyhow::{Context, Result};
+use clap::builder::{PossibleValue, PossibleValuesParser};
+
+use crate::build::{self, Targets};
+use crate::catalog::{KINDS, Kind};
+use crate::checkout::{Checkout, Profile};
+use crate::needs::{self, Need};
+use crate::nextest::Nextest;
+use crate::root::Root;
+use crate::step;
+use outcome::Origin;
+
+#[derive(clap::Args)]
+pub struct Options {
+    /// What to prove; without any, everything
+    #[arg(value_name = "KIND", value_parser = kind_names())]
+    kinds: Vec<String>,
+    /// Run the short form of each kind. Without KIND, leave out the kinds that have none
+    #[arg(long, conflicts_with = "record")]
+    quick: bool,
+    /// Merge the results into docs/proofs.json, and write the tables of docs/BENCHMARKS.md and of the runbooks
+    #[arg(long)]
+    record: bool,
+    /// Use an optimised build instead of the build of the tests
+    #[arg(long)]
+    release: bool,
+    /// Run nothing: only write the tables again, after a change in tests/proofs.toml
+    #[arg(long, exclusive = true)]
+    tables: bool,
+}
+
+fn kind_names() -> PossibleValuesParser {
+    let value = |kind: &'static Kind| {
+        PossibleValue::new(kind.name.as_str()).help(format!("{} ({} min)", kind.about, kind.minutes))
+    };
+    PossibleValuesParser::new(KINDS.iter().map(value))
+}
+
+impl Options {
+    fn selects(&self, kind: &Kind) -> bool {
+        if self.kinds.is_empty() {
+            !self.quick || kind.quick.is_some()
+        } else {
+            self.kinds.contains(&kind.name)
+        }
+    }
+}
+
+pub fn run(checkout: &Checkout, options: &Options) -> Result<ExitCode> {
+    if options.tables {
+        record::write_tables(&checkout.root)?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let kinds: Vec<&Kind> = KINDS.iter().filter(|kind| options.selects(kind)).collect();
+    let profile = Profile::of(options.release);
+    let origin = origin(checkout, profile, options.quick)?;
+    let runner = prepare(checkout, profile, &kinds, options)?;
+    let mut outcomes = Vec::new();
+    let ran = runner.run_all(&kinds, |kind, outcome| {
+        step::announce(&format!("{}: {}", kind.name, outcome.verdict()));
+        if options.record {
+            // At once, so that an interrupted run keeps what it has.
+            record::merge(&checkout.root, &kind.name, origin.stamp(outcome.to_json()))?;
+        }
+        outcomes.push((kind.name.as_str(), outcome));
+        Ok(())
+    });
+    runner.root.return_files(&checkout.target);
+    ran?;
+    let failed: Vec<_> = outcomes.iter().filter(|(_, outcome)| outcome.failed > 0).collect();
+    for (name, outcome) in failed.iter().filter(|_| outcomes.len() > 1) {
+        eprintln!("{name}: {}", outcome.verdict());
+    }
+    println!("{}", origin.stamp(outcome::summary(&outcomes)));
+    Ok(if failed.is_empty() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
+}
+
+/// Installs and builds what the kinds need.
+fn prepare<'a>(
+    checkout: &'a Checkout,
+    profile: Profile,
+    kinds: &[&Kind],
+    options: &Options,
+) -> Result<run::Runner<'a>> {
+    let mut needs: Vec<Need> = kinds.iter().flat_map(|kind| kind.needs()).collect();
+    needs.sort();
+    needs.dedup();
+    // Simulations need no privileges.
+    let root = if needs.is_empty() {
+        Root::Already
+    } else {
+        Root::require()?
+    };
+    let has_tests = needs.contains(&Need::Nextest);
+    let targets = if has_tests {
+        Targets::ProgramsAndTests
+    } else {
+        Targets::AllPrograms
+    };
+    needs::while_compiling(
+        || needs::ensure(checkout, &needs),
+        || build::run(checkout, profile, targets),
+    )?;
+    let mut nextest = has_tests.then(|| Nextest::prepare(checkout, profile)).transpose()?;
+    nextest.iter_mut().try_for_each(Nextest::pack)?;
+    Ok(run::Runner {
+        checkout,
+        profile,
+        root,
+        nextest,
+        quick: options.quick,
+        record: options.record,
+    })
+}
+
+fn origin(checkout: &Checkout, profile: Profile, quick: bool) -> Result<Origin> {
+    // A source archive has no commit.
+    let git = |arguments: &[&str]| {
+        let output = Command::new("git")
+            .current_dir(&checkout.root)
+            .args(arguments)
+            .output()
+            .ok()?;
+        output
+            .status
+            .success()
+            .then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+    };
+    // What `--record` writes does not change what is measured.
+    let recorded = [record::RESULTS, record::TABLES].map(|file| format!(":!{file}"));
+    let changes = git(&["status", "--porcelain", "--", ".", &recorded[0], &recorded[1]]);
+    Ok(Origin {
+        commit: git(&["rev-parse", "HEAD"]),
+        dirty: changes.is_none_or(|changes| !changes.is_empty()),
+        build: if profile == Profile::Release { "release" } else { "test" },
+        quick,
+        cores: std::thread::available_parallelism()
+            .context("cannot count the processors")?
+            .get(),
+    })
+}

@@ -1,0 +1,215 @@
+//! Judges what a kind has printed, and builds the JSON objects of results.
+
+use serde_json::{Map, Value, json};
+
+use crate::catalog::{Kind, Limit};
+
+pub type Object = Map<String, Value>;
+
+/// Which code was measured, and how.
+pub struct Origin {
+    pub commit: Option<String>,
+    pub dirty: bool,
+    pub build: &'static str,
+    pub quick: bool,
+    pub cores: usize,
+}
+
+impl Origin {
+    pub fn stamp(&self, result: Object) -> Value {
+        let mut result = Value::Object(result);
+        result["commit"] = json!(self.commit);
+        result["dirty"] = json!(self.dirty);
+        result["build"] = json!(self.build);
+        result["quick"] = json!(self.quick);
+        result["cores"] = json!(self.cores);
+        result
+    }
+}
+
+/// The result of one kind. A set of tests counts each test, and any other kind counts once.
+#[derive(Debug, Default)]
+pub struct Outcome {
+    pub command: String,
+    pub duration_s: u64,
+    pub passed: u64,
+    pub failed: u64,
+    /// Why it failed.
+    reasons: Vec<String>,
+    missed_goals: Vec<String>,
+    /// The keys of the kind.
+    report: Object,
+}
+
+impl Outcome {
+    pub fn of_tests((passed, failed): (u64, Vec<String>)) -> Self {
+        let mut outcome = Self {
+            passed,
+            failed: failed.len() as u64,
+            reasons: failed,
+            ..Self::default()
+        };
+        if outcome.passed + outcome.failed == 0 {
+            outcome.fail("it ran no test".to_owned());
+        }
+        outcome
+    }
+
+    /// `output` ends with the report. Lower limits count work, so they do not apply to a `quick` run.
+    pub fn of_report(kind: &Kind, output: &str, quick: bool) -> Self {
+        let mut outcome = Self {
+            passed: 1,
+            ..Self::default()
+        };
+        let Some(Value::Object(report)) = output.lines().last().and_then(|line| line.parse().ok()) else {
+            outcome.fail("it printed no result".to_owned());
+            return outcome;
+        };
+        for figure in &kind.figures {
+            let Some(value) = number(&report, &figure.key) else {
+                if !quick || figure.bar.is_some() {
+                    outcome.fail(format!("its result has no number {}", figure.key));
+                }
+                continue;
+            };
+            let miss = |limit| format!("{} is {value}, and should be {limit}", figure.key);
+            let applies = |bar: &Limit| !quick || matches!(bar, Limit::AtMost(_));
+            if let Some(bar) = figure.bar.filter(|bar| applies(bar) && !bar.holds_for(value)) {
+                outcome.fail(miss(bar));
+            }
+            let missed = figure.goal.filter(|goal| !goal.holds_for(value));
+            outcome.missed_goals.extend(missed.map(miss));
+        }
+        outcome.report = report;
+        outcome
+    }
+
+    pub fn fail(&mut self, reason: String) {
+        if self.failed == 0 {
+            (self.passed, self.failed) = (self.passed.saturating_sub(1), 1);
+        }
+        self.reasons.push(reason);
+    }
+
+    /// One line for a person.
+    pub fn verdict(&self) -> String {
+        let (seconds, missed) = (self.duration_s, self.missed_goals.join("; "));
+        if self.failed > 0 {
+            format!("FAILED after {seconds} s: {}", self.reasons.join("; "))
+        } else if missed.is_empty() {
+            format!("passed in {seconds} s")
+        } else {
+            format!("passed in {seconds} s, with missed goals: {missed}")
+        }
+    }
+
+    pub fn to_json(&self) -> Object {
+        let mut object = self.report.clone();
+        let ours = [
+            ("command", json!(self.command)),
+            ("duration_s", json!(self.duration_s)),
+            ("passed", json!(self.passed)),
+            ("failed", json!(self.failed)),
+            ("reasons", json!(self.reasons)),
+            ("missed_goals", json!(self.missed_goals)),
+        ];
+        object.extend(ours.map(|(key, value)| (key.to_owned(), value)));
+        object
+    }
+}
+
+/// Finds a number by a key such as `phases.start_s`. A list counts as its length.
+pub fn number(report: &Object, key: &str) -> Option<f64> {
+    let mut parts = key.split('.');
+    let first = report.get(parts.next()?);
+    match parts.fold(first, |value, part| value?.get(part))? {
+        Value::Array(items) => Some(items.len() as f64),
+        value => value.as_f64(),
+    }
+}
+
+/// The keys of a single kind stand at the top level. Several kinds stand under their names.
+pub fn summary(outcomes: &[(&str, Outcome)]) -> Object {
+    if let [(_, only)] = outcomes {
+        return only.to_json();
+    }
+    let kinds = outcomes
+        .iter()
+        .map(|(name, outcome)| ((*name).to_owned(), outcome.to_json().into()));
+    let mut summary: Object = kinds.collect();
+    let sum = |count: fn(&Outcome) -> u64| outcomes.iter().map(|(_, outcome)| count(outcome)).sum::<u64>();
+    summary.insert("passed".to_owned(), sum(|outcome| outcome.passed).into());
+    summary.insert("failed".to_owned(), sum(|outcome| outcome.failed).into());
+    summary
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn judge(output: &str, quick: bool) -> Outcome {
+        let kind = r#"
+            name = "sample"
+            about = ""
+            run = "torture sample"
+            minutes = 1
+            figures = [
+                { key = "faults", what = "", bar = ">= 100" },
+                { key = "problems", what = "", bar = "<= 0" },
+                { key = "pause.worst", what = "", goal = "<= 300" },
+            ]"#;
+        Outcome::of_report(&toml::from_str(kind).unwrap(), output, quick)
+    }
+
+    const GOOD: &str = "progress\n{\"faults\":100,\"problems\":[],\"pause\":{\"worst\":300}}\n";
+
+    #[test]
+    fn a_bar_fails_a_kind_and_a_goal_does_not() {
+        let check = |(from, to), quick, expected: &str| {
+            let outcome = judge(&GOOD.replace(from, to), quick);
+            assert_eq!(outcome.verdict(), expected);
+            let failed = u64::from(expected.starts_with("FAILED"));
+            assert_eq!((outcome.passed, outcome.failed), (1 - failed, failed), "{expected}");
+        };
+        check(("", ""), false, "passed in 0 s");
+        let missed = "passed in 0 s, with missed goals: pause.worst is 301, and should be at most 300";
+        check(("300", "301"), false, missed);
+        check(
+            ("100", "99"),
+            false,
+            "FAILED after 0 s: faults is 99, and should be at least 100",
+        );
+        check(("100", "99"), true, "passed in 0 s");
+        check(
+            ("[]", "[\"lost\"]"),
+            true,
+            "FAILED after 0 s: problems is 1, and should be 0",
+        );
+        check(
+            ("[]", "null"),
+            true,
+            "FAILED after 0 s: its result has no number problems",
+        );
+        check(("}}", "}}\npanicked"), false, "FAILED after 0 s: it printed no result");
+    }
+
+    #[test]
+    fn a_set_of_tests_without_a_test_fails() {
+        assert_eq!(Outcome::of_tests((0, Vec::new())).failed, 1);
+    }
+
+    #[test]
+    fn the_keys_of_a_single_kind_stand_at_the_top_level() {
+        let one = summary(&[("a", judge(GOOD, false))]);
+        assert_eq!(
+            (&one["faults"], &one["passed"], &one["failed"]),
+            (&json!(100), &json!(1), &json!(0))
+        );
+        let tests = Outcome::of_tests((5, vec!["broken".to_owned()]));
+        let two = summary(&[("a", judge(GOOD, false)), ("b", tests)]);
+        assert_eq!(
+            (&two["a"]["faults"], &two["passed"], &two["failed"]),
+            (&json!(100), &json!(6), &json!(1))
+        );
+    }
+}

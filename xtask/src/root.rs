@@ -1,0 +1,128 @@
+//! Runs commands with root privileges, which packages, network namespaces and the Debian guest need.
+//!
+//! Other users get them through sudo. The compiler always runs as the user.
+
+use std::ffi::OsString;
+use std::io::IsTerminal;
+use std::path::Path;
+use std::process::{Command, ExitCode};
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use rustix::process::{getgid, getuid};
+
+use crate::{deadline, step};
+
+/// Shorter than the time for which sudo remembers a password. A build takes longer than that.
+const SUDO_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A way to get root privileges.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Root {
+    Already,
+    Sudo,
+}
+
+impl Root {
+    /// In a terminal, the first call lets sudo ask for a password.
+    pub fn find() -> Option<Self> {
+        static FOUND: OnceLock<Option<Root>> = OnceLock::new();
+        *FOUND.get_or_init(|| {
+            if getuid().is_root() {
+                Some(Root::Already)
+            } else {
+                (sudo_works() || log_in_to_sudo()).then_some(Root::Sudo)
+            }
+        })
+    }
+
+    pub fn require() -> Result<Self> {
+        Self::find().context(
+            "the tests create network namespaces and install packages, which needs root: run this as root, or in a \
+             terminal as a user who may use sudo",
+        )
+    }
+
+    /// The same command, with its environment and working directory, as root.
+    pub fn wrap(self, command: Command) -> Command {
+        if self == Root::Already {
+            return command;
+        }
+        let mut sudo = Command::new("sudo");
+        sudo.args(["--non-interactive", "--preserve-env", "env"]);
+        // sudo replaces the search path. That of a user often lacks the tools for administrators.
+        let mut path = OsString::from("PATH=");
+        path.push(std::env::var_os("PATH").unwrap_or_default());
+        path.push(":/usr/local/sbin:/usr/sbin:/sbin");
+        sudo.arg(path);
+        for (name, value) in command.get_envs() {
+            sudo.arg([name, value.unwrap_or_default()].join("=".as_ref()));
+        }
+        sudo.arg(command.get_program()).args(command.get_args());
+        if let Some(directory) = command.get_current_dir() {
+            sudo.current_dir(directory);
+        }
+        sudo
+    }
+
+    /// Runs the last command of this program as root. It may write to the `target` directory.
+    pub fn finish(self, command: Command, target: &Path) -> Result<ExitCode> {
+        if self == Root::Already {
+            return step::exec(command);
+        }
+        let status = self.wrap(command).status().context("cannot start sudo")?;
+        self.return_files(target);
+        let code = status.code().and_then(|code| u8::try_from(code).ok());
+        Ok(code.map_or(ExitCode::FAILURE, ExitCode::from))
+    }
+
+    /// Gives the files that root has written back to the user, so that `cargo clean` can remove them.
+    pub fn return_files(self, directory: &Path) {
+        if self == Root::Sudo {
+            let mut chown = Command::new("chown");
+            let owner = format!("{}:{}", getuid().as_raw(), getgid().as_raw());
+            chown.args(["--recursive", "--from=0", &owner]).arg(directory);
+            if !step::succeeds(&mut self.wrap(chown)) {
+                eprintln!("warning: some files in {} still belong to root", directory.display());
+            }
+        }
+    }
+}
+
+fn sudo_works() -> bool {
+    step::succeeds(Command::new("sudo").args(["--non-interactive", "true"]))
+}
+
+fn log_in_to_sudo() -> bool {
+    let is_logged_in = std::io::stdin().is_terminal()
+        && step::run(
+            "this needs root, so sudo asks for your password",
+            Command::new("sudo").arg("--validate"),
+        )
+        .is_ok();
+    if is_logged_in {
+        // If the thread cannot start, a later call of sudo fails and says that it needs a password.
+        let _ = std::thread::Builder::new().name("sudo".to_owned()).spawn(|| {
+            while sudo_works() {
+                deadline::pause(SUDO_REFRESH_INTERVAL);
+            }
+        });
+    }
+    is_logged_in
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_keeps_its_variables_arguments_and_directory_under_sudo() {
+        let mut command = Command::new("program");
+        command.arg("two words").env("NAME", "a value").current_dir("/tmp");
+        let sudo = Root::Sudo.wrap(command);
+        let arguments: Vec<_> = sudo.get_args().collect();
+        assert_eq!(arguments[4..], ["NAME=a value", "program", "two words"]);
+        assert_eq!(sudo.get_current_dir(), Some(Path::new("/tmp")));
+    }
+}
