@@ -239,7 +239,7 @@ step('several VMs at a time, a refusal, and a VM that is gone', async () => {
   await page.sees('All 4 VMs run. Any one host may die: yes.');
   await page.getByLabel('Filter VMs').fill('');
   await page.row('db').getByText('% of').first().waitFor();
-  await audit(page, 'overview');
+  await audit(page);
   await page.setViewportSize({ width: 390, height: 720 });
   assert.equal(await page.evaluate('document.documentElement.scrollWidth'), 390);
   await audit(page, 'phone', 'dark');

@@ -29,6 +29,7 @@ pub struct HostedCluster {
     shared: Option<PathBuf>,
     /// The list of images that the hosts offer beside the built-in ones, if there is one.
     images: Option<PathBuf>,
+    names: Vec<String>,
     servers: Mutex<Vec<Option<Process>>>,
 }
 
@@ -52,8 +53,16 @@ impl HostedCluster {
             programs: Programs::find()?,
             shared: None,
             images: None,
+            names: (1..=size).map(|number| format!("h{number}")).collect(),
             servers: Mutex::new(vec![None; size]),
         })
+    }
+
+    /// The same, with other names than h1, h2 and so on.
+    pub fn build_named(names: &[&str], disk: DiskPlan) -> Result<Self> {
+        let mut cluster = Self::build_with(names.len(), disk)?;
+        cluster.names = names.iter().map(|name| (*name).to_owned()).collect();
+        Ok(cluster)
     }
 
     /// The same, with a pool that all hosts share.
@@ -228,7 +237,7 @@ impl HostedCluster {
             .arg("--guard")
             .arg(&self.programs.guard)
             .args(["--listen", &self.api(host), "--cluster-listen", &self.member(host)])
-            .args(["--name", &name(host), "--allow-files", "/"])
+            .args(["--name", &self.name(host), "--allow-files", "/"])
             .args(how);
         let program = env
             .iter()
@@ -329,7 +338,7 @@ impl HostedCluster {
 
     /// The name of the host with this index.
     pub fn name(&self, host: usize) -> String {
-        name(host)
+        self.names[host].clone()
     }
 
     /// The server of a host, if it was started.
@@ -350,7 +359,7 @@ impl HostedCluster {
 
     /// The index of the host with this name.
     pub fn host_called(&self, wanted: &str) -> Result<usize> {
-        let found = (0..self.lab.hosts().len()).find(|host| name(*host) == wanted);
+        let found = self.names.iter().position(|name| name == wanted);
         found.with_context(|| format!("no host is called {wanted:?}"))
     }
 
@@ -379,12 +388,8 @@ impl HostedCluster {
         let servers = self.servers.lock();
         let words = |(host, server): (usize, &Option<Process>)| {
             let said = server.as_ref().map_or(String::new(), |server| server.log_tail(lines));
-            format!("--- {}\n{said}\n", name(host))
+            format!("--- {}\n{said}\n", self.name(host))
         };
         servers.iter().enumerate().map(words).collect()
     }
-}
-
-fn name(host: usize) -> String {
-    format!("h{}", host + 1)
 }

@@ -13,6 +13,7 @@ use tokio::process::Command;
 use tokio::time::{interval, timeout};
 
 use super::{HostedCluster, PUBLISHER, Publisher, bare, micro, offer, small_images};
+use crate::hosts::DiskPlan;
 
 const NODE_ENV: &str = "PLASMAVMC_NODE";
 /// One more waits outside of the cluster.
@@ -32,31 +33,44 @@ pub fn drive(script: &str) -> Result<()> {
             cluster.serve(host, &["--join", &invitation])?;
             cluster.until_whole(host, host + 1).await?;
         }
-        let socket = cluster.lab().directory().join("requests");
-        let requests = UnixListener::bind(&socket)?;
-        let boot = micro("any", "")?.direct_boot.context("the micro guest has no kernel")?;
-        let lab = json!({
-            "servers": (0..MEMBERS).map(|host| cluster.api(host)).collect::<Vec<_>>(),
-            "cli": cluster.programs().cli, "authority": cluster.authority(0),
-            "socket": socket, "directory": cluster.lab().directory(), "publisher": PUBLISHER,
-            "micro": ["--kernel", boot.kernel, "--initrd", boot.initrd, "--cmdline", boot.cmdline],
-        });
-        let mut node = Command::new(std::env::var_os(NODE_ENV).unwrap_or_else(|| "node".into()));
-        node.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../web"));
-        // The browser's profile goes away with the lab.
-        node.arg(script)
-            .env("LAB", lab.to_string())
-            .env("TMPDIR", cluster.lab().directory());
-        let mut node = node
-            .kill_on_drop(true)
-            .spawn()
-            .context("Node.js is missing: run `cargo xtask setup`")?;
-        tokio::select! {
-            ended = timeout(ENDS_WITHIN, node.wait()) => ensure!(ended??.success(), "{script} has failed"),
-            answered = answer(&cluster, requests) => answered?,
-        }
-        Ok(())
+        run_script(&cluster, script).await
     })
+}
+
+/// The same on hosts that look like those of a home: they have names, and large disks that are empty.
+pub fn drive_at_home(script: &str) -> Result<()> {
+    let cluster = HostedCluster::build_named(&["attic", "cellar", "office"], DiskPlan::Limited { mib: 480 << 10 })?;
+    cluster.run(async || {
+        cluster.form().await?;
+        run_script(&cluster, script).await
+    })
+}
+
+async fn run_script(cluster: &HostedCluster, script: &str) -> Result<()> {
+    let socket = cluster.lab().directory().join("requests");
+    let requests = UnixListener::bind(&socket)?;
+    let boot = micro("any", "")?.direct_boot.context("the micro guest has no kernel")?;
+    let lab = json!({
+        "servers": (0..MEMBERS).map(|host| cluster.api(host)).collect::<Vec<_>>(),
+        "cli": cluster.programs().cli, "authority": cluster.authority(0),
+        "socket": socket, "directory": cluster.lab().directory(), "publisher": PUBLISHER,
+        "micro": ["--kernel", boot.kernel, "--initrd", boot.initrd, "--cmdline", boot.cmdline],
+    });
+    let mut node = Command::new(std::env::var_os(NODE_ENV).unwrap_or_else(|| "node".into()));
+    node.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../web"));
+    // The browser's profile goes away with the lab.
+    node.arg(script)
+        .env("LAB", lab.to_string())
+        .env("TMPDIR", cluster.lab().directory());
+    let mut node = node
+        .kill_on_drop(true)
+        .spawn()
+        .context("Node.js is missing: run `cargo xtask setup`")?;
+    tokio::select! {
+        ended = timeout(ENDS_WITHIN, node.wait()) => ensure!(ended??.success(), "{script} has failed"),
+        answered = answer(cluster, requests) => answered?,
+    }
+    Ok(())
 }
 
 async fn answer(cluster: &HostedCluster, requests: UnixListener) -> Result<()> {
