@@ -55,6 +55,13 @@ impl Outcome {
         outcome
     }
 
+    /// The kind could not be started.
+    pub fn of_error(error: &anyhow::Error) -> Self {
+        let mut outcome = Self::default();
+        outcome.fail(format!("{error:#}"));
+        outcome
+    }
+
     /// `output` ends with the report. Lower limits count work, so they do not apply to a `quick` run.
     pub fn of_report(kind: &Kind, output: &str, quick: bool) -> Self {
         let mut outcome = Self {

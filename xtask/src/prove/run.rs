@@ -23,6 +23,8 @@ const TIMED_OUT: i32 = 124;
 /// Each torture has a cluster of its own, with guests.
 const MAX_PARALLEL: usize = 4;
 const LOG_TAIL_LINES: usize = 30;
+/// Runs a command, and ends it when the input closes. A parent-death signal would not pass through sudo.
+const ENDS_WITH_INPUT: &str = r#"exec 3<&0; (read -r _ <&3; kill $$) &>/dev/null & exec "$@" </dev/null 3<&-"#;
 
 pub struct Runner<'a> {
     pub checkout: &'a Checkout,
@@ -64,7 +66,7 @@ impl Runner<'_> {
                 }
                 let (kind, outcome) = ended.recv()?;
                 running -= 1;
-                done(kind, outcome?)?;
+                done(kind, outcome.unwrap_or_else(|error| Outcome::of_error(&error)))?;
             }
         })
     }
@@ -89,13 +91,16 @@ impl Runner<'_> {
         std::fs::create_dir_all(&directory).with_context(|| format!("cannot make {}", directory.display()))?;
         let [output, log] = ["out", "log"].map(|extension| directory.join(&kind.name).with_extension(extension));
         let mut command = self.supervised(&command, kind.minutes * TIMEOUT_FACTOR);
-        command.stdin(Stdio::null()).stdout(create(&output)?);
+        command.stdin(Stdio::piped()).stdout(create(&output)?);
         if logs {
             eprintln!("    its progress goes to {}", log.display());
             command.stderr(create(&log)?);
         }
         let begun = Instant::now();
-        let status = command.status().with_context(|| format!("cannot start {line}"))?;
+        let mut child = command.spawn().with_context(|| format!("cannot start {line}"))?;
+        // `wait` would close it.
+        let _input = child.stdin.take();
+        let status = child.wait()?;
         let mut outcome = match tests {
             Some((nextest, profile)) => Outcome::of_tests(nextest::read_record(&read(&nextest.record(profile)))),
             None => Outcome::of_report(kind, &read(&output), self.quick),
@@ -116,9 +121,16 @@ impl Runner<'_> {
 
     /// The command with a timeout. It also ends if this program is killed.
     fn supervised(&self, command: &Command, minutes: u64) -> Command {
-        let mut supervised = Command::new("setpriv");
+        let mut supervised = Command::new("bash");
         supervised
-            .args(["--pdeathsig=TERM", "timeout", "--foreground", "--kill-after=1m"])
+            .args([
+                "-c",
+                ENDS_WITH_INPUT,
+                "prove",
+                "timeout",
+                "--foreground",
+                "--kill-after=1m",
+            ])
             .arg(format!("{minutes}m"))
             .arg(command.get_program())
             .args(command.get_args())
@@ -139,4 +151,27 @@ fn create(path: &Path) -> Result<File> {
 /// A file that is missing has no result in it, which fails the kind.
 fn read(path: &Path) -> String {
     String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::ExitStatusExt;
+
+    use super::*;
+
+    #[test]
+    fn a_kind_ends_when_its_input_closes_and_otherwise_keeps_its_status() {
+        let start = |script| {
+            let mut bash = Command::new("bash");
+            bash.args(["-c", ENDS_WITH_INPUT, "prove", "sh", "-c", script]);
+            bash.stdin(Stdio::piped()).spawn().unwrap()
+        };
+        assert_eq!(
+            start("exec sleep 60").wait().unwrap().signal(),
+            Some(signal_hook::consts::SIGTERM)
+        );
+        let mut child = start("exit 3");
+        let _input = child.stdin.take();
+        assert_eq!(child.wait().unwrap().code(), Some(3));
+    }
 }
