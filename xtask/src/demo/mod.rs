@@ -23,7 +23,7 @@ use crate::checkout::{Checkout, Profile};
 use crate::deadline::Interrupt;
 use crate::root::Root;
 use crate::setup::{self, Purpose};
-use crate::{guest, needs, step};
+use crate::{guest, needs};
 use cli::{Cli, Vm};
 use server::Servers;
 
@@ -62,8 +62,8 @@ impl Programs {
 }
 
 pub fn run(checkout: &Checkout, check: bool) -> Result<ExitCode> {
-    // Asks for a password, if sudo wants one, before the compiler fills the terminal.
-    if step::find_program("qemu-system-x86_64").is_none() {
+    // The first run may install packages. If sudo wants a password, it asks before the compiler fills the terminal.
+    if !checkout.guests().join("micro").exists() {
         Root::find();
     }
     let programs = needs::while_compiling(
