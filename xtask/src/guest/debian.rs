@@ -19,7 +19,7 @@ use crate::step;
 
 /// The file beside the disk that lists its packages, in the format of dpkg.
 pub const INSTALLED: &str = "installed";
-const SUITE: &str = "bookworm";
+pub const SUITE: &str = "bookworm";
 const PACKAGES: &[&str] = &[
     "systemd-sysv",
     // Tells programs the name servers that the network has.
@@ -140,7 +140,7 @@ fn bootstrap(root: &Path) -> Result<()> {
 }
 
 /// Where this machine itself gets Debian's packages from.
-fn mirror() -> Result<String> {
+pub fn mirror() -> Result<String> {
     let output = Command::new("apt-get")
         .args([
             "indextargets",

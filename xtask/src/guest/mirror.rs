@@ -25,6 +25,7 @@ const PACKAGES: &[&str] = &[
     "apparmor",
     "ca-certificates",
 ];
+const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 /// Does what `dpkg-scanpackages` does, which is not installed everywhere.
 const INDEX: &str = r#"set -e
 rm -r lock partial
@@ -52,27 +53,39 @@ pub fn build(scratch: &Path, output: &Path, guest: &Path) -> Result<()> {
 
     let repository = output.join("debian");
     std::fs::create_dir_all(repository.join("partial")).context("cannot make the repository")?;
-    let mut download = Command::new("apt-get");
-    download.args([
-        "install",
-        "--download-only",
-        "--no-install-recommends",
-        "--yes",
-        "--quiet",
-    ]);
-    for option in [
+    // This machine may run another release of Debian than the guest, so apt gets sources and lists of its own.
+    let (sources, lists) = (scratch.join("sources.list"), scratch.join("lists"));
+    let source = format!(
+        "deb [signed-by={KEYRING}] {} {} main\n",
+        debian::mirror()?,
+        debian::SUITE
+    );
+    std::fs::write(&sources, source).context("cannot write the sources of apt")?;
+    std::fs::create_dir_all(lists.join("partial")).context("cannot make a directory for the lists of apt")?;
+    let options = [
+        format!("Dir::Etc::sourcelist={}", sources.display()),
+        "Dir::Etc::sourceparts=-".to_owned(),
+        format!("Dir::State::lists={}", lists.display()),
         format!("Dir::State::status={}", guest.join(debian::INSTALLED).display()),
         format!("Dir::Cache::archives={}", repository.display()),
         // The caches of this machine must not describe the guest.
         "Dir::Cache::pkgcache=".to_owned(),
         "Dir::Cache::srcpkgcache=".to_owned(),
         "APT::Sandbox::User=root".to_owned(),
-    ] {
-        download.args(["-o", &option]);
-    }
-    // Stdout belongs to results.
-    download.args(PACKAGES).stdout(std::io::stderr());
-    apt::run("download what guests install", &mut download)?;
+    ];
+    let apt_get = |arguments: &[&str]| {
+        let mut apt_get = Command::new("apt-get");
+        apt_get
+            .args(options.iter().flat_map(|option| ["-o", option]))
+            .arg("--quiet")
+            .args(arguments);
+        // Stdout belongs to results.
+        apt_get.stdout(std::io::stderr());
+        apt_get
+    };
+    apt::run("list what guests can install", &mut apt_get(&["update"]))?;
+    let mut download = apt_get(&["install", "--download-only", "--no-install-recommends", "--yes"]);
+    apt::run("download what guests install", download.args(PACKAGES))?;
     step::run(
         "list the packages",
         Command::new("sh").args(["-c", INDEX]).current_dir(&repository),
