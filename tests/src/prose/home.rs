@@ -81,6 +81,7 @@ impl Home {
             .args(["-c", ROOT])
             .env("DISK", self.lab[host].disk())
             .env("LAB", self.lab.directory())
+            .env("VISIBLE", visible_directories()?)
             .log("root");
         let process = self.lab[host].spawn(&program)?;
         let status = process.wait(STEP_WITHIN);
@@ -292,6 +293,21 @@ impl Terminal {
     pub fn printed(&self) -> String {
         String::from_utf8_lossy(&std::fs::read(self.process.log()).unwrap_or_default()).into_owned()
     }
+}
+
+/// The checkout, its target directory and the Rust toolchain, one on each line.
+fn visible_directories() -> Result<String> {
+    let test = std::env::current_exe()?;
+    let above = [
+        (Path::new(env!("CARGO_MANIFEST_DIR")), 1),
+        (&test, 3),
+        (Path::new(env!("CARGO")), 2),
+    ];
+    let directories = above.iter().filter_map(|(path, levels)| path.ancestors().nth(*levels));
+    Ok(directories
+        .map(|directory| directory.display().to_string())
+        .collect::<Vec<_>>()
+        .join("\n"))
 }
 
 fn children_of(parent: rustix::process::Pid) -> Vec<rustix::process::Pid> {
