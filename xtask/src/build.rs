@@ -58,8 +58,8 @@ pub fn export(checkout: &Checkout, profile: Profile, command: &mut Command) {
         command.env(variable, checkout.binary(profile, name));
     }
     let tools = [
-        ("PLASMAVMC_NODE", crate::setup::node(checkout).map(|node| node.program)),
-        ("PLASMAVMC_GRPCURL", crate::setup::grpcurl(checkout)),
+        ("PLASMAVMC_NODE", crate::setup::NODE.find(checkout)),
+        ("PLASMAVMC_GRPCURL", crate::setup::GRPCURL.find(checkout)),
         ("ETCD_BIN", crate::setup::etcd_program(checkout, "etcd")),
         ("ETCDCTL_BIN", crate::setup::etcd_program(checkout, "etcdctl")),
     ];

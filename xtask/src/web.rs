@@ -34,7 +34,7 @@ pub fn check(checkout: &Checkout) -> Result<()> {
 }
 
 fn build(checkout: &Checkout, format: &str, into: &Path) -> Result<()> {
-    let program = setup::node(checkout)?.program;
+    let program = setup::NODE.find(checkout)?;
     let node = |script: &str| {
         let mut node = Command::new(&program);
         node.current_dir(checkout.root.join("web")).arg(script);

@@ -255,7 +255,7 @@ fn invite(checkout: &Checkout, servers: &Servers) {
     println!("  plasmavmc vm explain {VM}             # what was decided, and why");
     println!("  plasmavmc events -f");
     println!("  kill -9 $(pgrep -f \"qemu-system.*$(plasmavmc vm get {VM} -q)\")   # and look again");
-    if let Ok(grpcurl) = setup::grpcurl(checkout) {
+    if let Ok(grpcurl) = setup::GRPCURL.find(checkout) {
         println!(
             "  {} -plaintext {} plasmavmc.VmService/ListVms",
             grpcurl.display(),

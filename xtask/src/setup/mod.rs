@@ -4,12 +4,11 @@
 //! the Rust toolchain and the target directory. If it has no permission to install, it reports what is missing.
 
 pub mod apt;
-mod cargo_tool;
 pub mod debian;
 mod etcd;
-mod grpcurl;
 mod node;
 mod qemu;
+mod tool;
 mod toolchain;
 
 use std::process::ExitCode;
@@ -19,10 +18,8 @@ use anyhow::Result;
 use crate::checkout::Checkout;
 use crate::step;
 
-pub use cargo_tool::{DENY, NEXTEST};
 pub use etcd::program as etcd_program;
-pub use grpcurl::find as grpcurl;
-pub use node::find as node;
+pub use tool::{DENY, GRPCURL, NEXTEST, NODE};
 pub use toolchain::ensure_components as ensure_toolchain;
 
 /// What programs are needed for.
@@ -64,17 +61,14 @@ pub fn ensure(checkout: &Checkout, purpose: Purpose) -> Result<()> {
             DENY.ensure(checkout)?;
             ensure(checkout, Purpose::Web)
         }
-        Purpose::Web => {
-            node::ensure(checkout)?;
-            node::install_packages(checkout)
-        }
+        Purpose::Web => node::ensure(checkout),
         Purpose::Guests => {
             qemu::ensure()?;
             debian::ensure(debian::FOR_GUESTS)
         }
         Purpose::Demo => {
             ensure(checkout, Purpose::Guests)?;
-            grpcurl::ensure(checkout)
+            GRPCURL.ensure(checkout)
         }
         Purpose::Lab => {
             ensure(checkout, Purpose::Demo)?;
