@@ -1,5 +1,6 @@
 //! The paths of this checkout and of cargo's target directory.
 
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -81,8 +82,22 @@ impl Checkout {
     /// A cargo command that runs in the root of the checkout.
     pub fn cargo(&self, arguments: &[&str]) -> Command {
         let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-        let mut command = Command::new(cargo);
-        command.current_dir(&self.root).args(arguments);
+        let mut command = self.build_tool(cargo);
+        command.args(arguments);
+        command
+    }
+
+    /// Cargo, or a program that calls it, without the variables in which `cargo run` describes the package xtask.
+    /// Build scripts watch some of them, so with them all would be compiled again after each plain `cargo build`.
+    pub fn build_tool(&self, program: impl AsRef<OsStr>) -> Command {
+        let mut command = Command::new(program);
+        for (name, _) in std::env::vars_os() {
+            let starts_with = |prefix: &str| name.as_encoded_bytes().starts_with(prefix.as_bytes());
+            if starts_with("CARGO_PKG_") || starts_with("CARGO_MANIFEST_") {
+                command.env_remove(name);
+            }
+        }
+        command.current_dir(&self.root);
         command
     }
 }
@@ -90,6 +105,16 @@ impl Checkout {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cargo_does_not_inherit_the_description_of_this_package() {
+        assert!(std::env::var_os("CARGO_PKG_NAME").is_some());
+        let (root, target) = ("/".into(), "/target".into());
+        let output = Checkout { root, target }.build_tool("env").output().unwrap();
+        let variables = String::from_utf8_lossy(&output.stdout);
+        assert!(variables.contains("PATH="), "{variables}");
+        assert!(!variables.contains("CARGO_PKG_NAME=") && !variables.contains("CARGO_MANIFEST_DIR="));
+    }
 
     #[test]
     fn the_root_is_found_from_any_directory_below_and_only_there() {

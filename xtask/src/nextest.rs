@@ -28,9 +28,8 @@ impl<'a> Nextest<'a> {
             &metadata,
         )?;
         let binaries = checkout.binary(profile, "test-binaries.json");
-        let mut list = Command::new(&program);
-        list.current_dir(&checkout.root)
-            .args(["nextest", "list", "--workspace", "--tests", "--cargo-quiet"])
+        let mut list = checkout.build_tool(&program);
+        list.args(["nextest", "list", "--workspace", "--tests", "--cargo-quiet"])
             .args(["--cargo-profile", profile.name()])
             .args(["--list-type=binaries-only", "--message-format=json"]);
         save_output(list, &binaries)?;
