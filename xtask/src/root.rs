@@ -6,7 +6,7 @@ use std::ffi::OsString;
 use std::io::IsTerminal;
 use std::path::Path;
 use std::process::{Command, ExitCode};
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -71,6 +71,8 @@ impl Root {
         if self == Root::Already {
             return step::exec(command);
         }
+        // Ctrl-C ends the command, and this program stays to return its files.
+        signal_hook::flag::register(signal_hook::consts::SIGINT, Arc::default())?;
         let status = self.wrap(command).status().context("cannot start sudo")?;
         self.return_files(target);
         let code = status.code().and_then(|code| u8::try_from(code).ok());
