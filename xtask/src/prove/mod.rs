@@ -146,7 +146,15 @@ fn origin(checkout: &Checkout, profile: Profile, quick: bool) -> Result<Origin> 
     };
     // What `--record` writes does not change what is measured.
     let recorded = [record::RESULTS, record::TABLES].map(|file| format!(":!{file}"));
-    let changes = git(&["status", "--porcelain", "--", ".", &recorded[0], &recorded[1]]);
+    let changes = git(&[
+        "status",
+        "--porcelain",
+        "--",
+        ".",
+        &recorded[0],
+        &recorded[1],
+        ":!runbooks/*.md",
+    ]);
     Ok(Origin {
         commit: git(&["rev-parse", "HEAD"]),
         dirty: changes.is_none_or(|changes| !changes.is_empty()),
