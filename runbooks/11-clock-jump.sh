@@ -51,7 +51,6 @@ mapfile -t followers < <(others "$leader")
 number=0
 cases=("the leader|$leader|+3600|3600000" "the leader|$leader|-3600|-3600000"
     "a follower|${followers[0]}|+3600|3600000" "a follower|${followers[0]}|-3600|-3600000")
-[[ -z ${QUICK:-} ]] || cases=("${cases[0]}" "${cases[3]}")
 for case in "${cases[@]}"; do
     IFS='|' read -r whose node offset offset_ms <<<"$case"
     step "$node" "$offset"

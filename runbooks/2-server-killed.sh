@@ -6,7 +6,7 @@
 
 is_told_as() { [[ $(vm_field "$1" "$2" state) == "$3" && $(vm_field "$1" "$2" pid) == "$4" ]]; }
 
-for node in "${TRIED[@]}"; do
+for node in "${NODES[@]}"; do
     host=$(host_of "$node")
     mapfile -t others < <(others "$node")
     pinned=$(pinned_on "$node" "runbook-2-pinned-$host")

@@ -10,7 +10,7 @@ runs_again() {
     [[ $qemu != "$3" && $(vm_field "$1" "$2" pid) == "$qemu" && $(vm_field "$1" "$2" state) == RUNNING ]]
 }
 
-for node in "${TRIED[@]}"; do
+for node in "${NODES[@]}"; do
     host=$(host_of "$node")
     name=runbook-4-$host
     id=$(create "$node" "{\"name\":\"$name\",\"vcpus\":1,\"memory_mb\":512,\"wait\":true,\"affinity\":{\"hosts\":[\"$host\"]},\"restart\":{\"tries\":1,\"window_s\":600}}")

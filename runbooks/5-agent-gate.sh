@@ -11,7 +11,7 @@ guest=$(cd "$guest" && pwd)
 
 agent_answers() { [[ $(vm_field "$1" "$2" agent) == responding ]]; }
 
-for node in "${TRIED[@]}"; do
+for node in "${NODES[@]}"; do
     name=runbook-5-${node//[.:]/-}
     id=$(create "$node" "{\"name\":\"$name-silent\",\"vcpus\":1,\"memory_mb\":512,\"wait\":true}")
     MADE+=("$id")

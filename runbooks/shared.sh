@@ -3,13 +3,10 @@
 #
 # NODES    the servers of the cluster, HOST:PORT each; those of `cargo xtask demo` if not given
 # GRPCURL  grpcurl, if it is not in the search path
-# QUICK    if it is set, what the scripts repeat with every server or clock, they do with some of them
 set -euo pipefail
 
 GRPCURL=${GRPCURL:-grpcurl}
 read -ra NODES <<<"${NODES:-127.0.0.1:50051 127.0.0.1:50061 127.0.0.1:50071}"
-TRIED=("${NODES[@]}")
-[[ -z ${QUICK:-} ]] || TRIED=("${NODES[0]}")
 ROWS=()
 MADE=()
 # Servers that a script ended, processes that it stopped, and what else has to be undone at its end.
