@@ -136,13 +136,7 @@ fn lay_out(checkout: &Checkout, profile: Profile, files: &Path) -> Result<()> {
         let script = output_of(Command::new(&cli).args(["completions", shell]))?;
         write(&files.join(path), script.as_bytes(), 0o644)?;
     }
-    step::run(
-        "write manual pages",
-        Command::new(&cli)
-            .arg("man")
-            .arg(files.join("usr/share/man/man1"))
-            .stdout(std::process::Stdio::null()),
-    )
+    output_of(Command::new(&cli).arg("man").arg(files.join("usr/share/man/man1"))).map(drop)
 }
 
 fn debian_package(
