@@ -32,7 +32,10 @@ impl Root {
             if getuid().is_root() {
                 Some(Root::Already)
             } else {
-                (sudo_works() || log_in_to_sudo()).then_some(Root::Sudo)
+                (sudo_works() || log_in_to_sudo()).then(|| {
+                    keep_sudo_logged_in();
+                    Root::Sudo
+                })
             }
         })
     }
@@ -97,21 +100,22 @@ fn sudo_works() -> bool {
 }
 
 fn log_in_to_sudo() -> bool {
-    let is_logged_in = std::io::stdin().is_terminal()
+    std::io::stdin().is_terminal()
         && step::run(
             "this needs root, so sudo asks for your password",
             Command::new("sudo").arg("--validate"),
         )
-        .is_ok();
-    if is_logged_in {
-        // If the thread cannot start, a later call of sudo fails and says that it needs a password.
-        let _ = std::thread::Builder::new().name("sudo".to_owned()).spawn(|| {
-            while sudo_works() {
-                deadline::pause(SUDO_REFRESH_INTERVAL);
-            }
-        });
-    }
-    is_logged_in
+        .is_ok()
+}
+
+/// Also needed if sudo did not ask: it may only remember the password from the user's previous command.
+fn keep_sudo_logged_in() {
+    // If the thread cannot start, a later call of sudo fails and says that it needs a password.
+    let _ = std::thread::Builder::new().name("sudo".to_owned()).spawn(|| {
+        while sudo_works() {
+            deadline::pause(SUDO_REFRESH_INTERVAL);
+        }
+    });
 }
 
 #[cfg(test)]
