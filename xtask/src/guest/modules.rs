@@ -13,6 +13,8 @@ use anyhow::{Context, Result, bail};
 /// The modules of an unpacked kernel package.
 pub struct Modules {
     by_name: BTreeMap<String, PathBuf>,
+    /// Compiled into the kernel, as virtio_pci is in Debian 13.
+    built_in: BTreeSet<String>,
 }
 
 /// One module, ready to be inserted once those before it are.
@@ -24,7 +26,7 @@ pub struct Module {
 impl Modules {
     /// Finds the modules below `folder`.
     pub fn below(folder: &Path) -> Result<Self> {
-        let mut by_name = BTreeMap::new();
+        let (mut by_name, mut built_in) = (BTreeMap::new(), BTreeSet::new());
         let mut folders = vec![folder.to_owned()];
         while let Some(folder) = folders.pop() {
             let entries = std::fs::read_dir(&folder).with_context(|| format!("cannot read {}", folder.display()))?;
@@ -32,12 +34,15 @@ impl Modules {
                 let entry = entry?;
                 if entry.file_type()?.is_dir() {
                     folders.push(entry.path());
+                } else if entry.file_name() == "modules.builtin" {
+                    let list = String::from_utf8(read(&entry.path())?)?;
+                    built_in.extend(list.lines().map(Path::new).filter_map(module_name));
                 } else if let Some(name) = module_name(&entry.path()) {
                     by_name.insert(name, entry.path());
                 }
             }
         }
-        Ok(Self { by_name })
+        Ok(Self { by_name, built_in })
     }
 
     /// The wanted modules and all that they need, each after those it needs, each once and none of `already`.
@@ -51,7 +56,7 @@ impl Modules {
     }
 
     fn visit(&self, name: &str, seen: &mut BTreeSet<String>, ordered: &mut Vec<Module>) -> Result<()> {
-        if !seen.insert(name.to_owned()) {
+        if self.built_in.contains(name) || !seen.insert(name.to_owned()) {
             return Ok(());
         }
         let Some(path) = self.by_name.get(name) else {
@@ -141,6 +146,19 @@ mod tests {
         let already = BTreeSet::from(["virtio_ring".to_owned()]);
         let rest = all.in_order(&["virtio"], &already).unwrap();
         assert_eq!(names(&rest), ["virtio"]);
+    }
+
+    #[test]
+    fn a_module_that_is_built_in_is_not_inserted() {
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::write(
+            folder.path().join("modules.builtin"),
+            "kernel/drivers/virtio/virtio-pci.ko\n",
+        )
+        .unwrap();
+        let all = modules(folder.path(), &[("virtio_blk", "")]);
+        let ordered = all.in_order(&["virtio_pci", "virtio_blk"], &BTreeSet::new()).unwrap();
+        assert_eq!(names(&ordered), ["virtio_blk"]);
     }
 
     #[test]
