@@ -15,6 +15,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 
 use super::recipe::Recipe;
+use crate::setup::apt;
 use crate::step;
 
 /// The file beside the disk that lists its packages, in the format of dpkg.
@@ -112,7 +113,7 @@ pub fn build(scratch: &Path, output: &Path) -> Result<()> {
 }
 
 fn bootstrap(root: &Path) -> Result<()> {
-    let mirror = mirror()?;
+    let mirror = apt::mirror()?;
     let mut command = Command::new("setpriv");
     command
         .args([
@@ -137,24 +138,6 @@ fn bootstrap(root: &Path) -> Result<()> {
         &mut command,
     )
     .context("is the mirror within reach? The reason stands at the end of debootstrap's own output")
-}
-
-/// Where this machine itself gets Debian's packages from.
-pub fn mirror() -> Result<String> {
-    let output = Command::new("apt-get")
-        .args([
-            "indextargets",
-            "--format",
-            "$(REPO_URI)",
-            "Created-By: Packages",
-            "Label: Debian",
-        ])
-        .output()
-        .context("asking apt-get for its mirrors")?;
-    let listed = String::from_utf8_lossy(&output.stdout).into_owned();
-    let first = listed.lines().find(|line| !line.trim().is_empty());
-    let mirror = first.context("apt knows no mirror of Debian: run `apt-get update`, or add one to its sources")?;
-    Ok(mirror.trim().to_owned())
 }
 
 fn make_disk(scratch: &Path, root: &Path, output: &Path) -> Result<()> {

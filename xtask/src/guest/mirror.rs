@@ -55,11 +55,7 @@ pub fn build(scratch: &Path, output: &Path, guest: &Path) -> Result<()> {
     std::fs::create_dir_all(repository.join("partial")).context("cannot make the repository")?;
     // This machine may run another release of Debian than the guest, so apt gets sources and lists of its own.
     let (sources, lists) = (scratch.join("sources.list"), scratch.join("lists"));
-    let source = format!(
-        "deb [signed-by={KEYRING}] {} {} main\n",
-        debian::mirror()?,
-        debian::SUITE
-    );
+    let source = format!("deb [signed-by={KEYRING}] {} {} main\n", apt::mirror()?, debian::SUITE);
     std::fs::write(&sources, source).context("cannot write the sources of apt")?;
     std::fs::create_dir_all(lists.join("partial")).context("cannot make a directory for the lists of apt")?;
     let options = [

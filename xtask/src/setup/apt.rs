@@ -40,6 +40,35 @@ pub fn install(packages: &[&str]) -> Result<()> {
     run(&format!("install {}", packages.join(" ")), &mut as_root(&arguments)?)
 }
 
+/// Where this machine gets Debian's packages from, in a form that debootstrap accepts.
+pub fn mirror() -> Result<String> {
+    update()?;
+    let output = Command::new("apt-get")
+        .args(["indextargets", "--format", "$(REPO_URI)"])
+        .args(["Created-By: Packages", "Label: Debian"])
+        .output()
+        .context("asking apt-get for its mirrors")?;
+    first_mirror(&String::from_utf8_lossy(&output.stdout))
+        .context("apt knows no mirror of Debian on the network: add one to its sources")
+}
+
+/// Debian's cloud images name a file that lists the mirrors. A new installation may name its DVD first.
+fn first_mirror(uris: &str) -> Option<String> {
+    let is_usable = |uri: &&str| {
+        ["http:", "https:", "file:"]
+            .iter()
+            .any(|scheme| uri.starts_with(scheme))
+    };
+    uris.lines().find_map(|uri| {
+        let list = match uri.strip_prefix("mirror+file:") {
+            Some(path) => std::fs::read_to_string(path.trim_end_matches('/')).ok()?,
+            None => uri.to_owned(),
+        };
+        let mut mirrors = list.lines().filter_map(|line| line.split_whitespace().next());
+        mirrors.find(is_usable).map(str::to_owned)
+    })
+}
+
 fn as_root(arguments: &[&str]) -> Result<Command> {
     let mut apt_get = Command::new("apt-get");
     apt_get.arg("--quiet").args(arguments);
@@ -171,6 +200,23 @@ mod tests {
     #[test]
     fn an_installation_waits_for_the_packages() {
         check("install", "dpkg/lock-frontend");
+    }
+
+    #[test]
+    fn the_mirror_is_found_behind_a_dvd_and_in_a_list() {
+        let list = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(
+            &list,
+            "# not http://old.example\nhttps://mirror.example/debian\tpriority:1\n",
+        )
+        .unwrap();
+        let uris = format!("cdrom://[Debian 13]/\nmirror+file:{}/\n", list.path().display());
+        assert_eq!(first_mirror(&uris).unwrap(), "https://mirror.example/debian");
+        assert_eq!(
+            first_mirror("http://plain.example/\n").unwrap(),
+            "http://plain.example/"
+        );
+        assert_eq!(first_mirror("cdrom://[Debian 13]/\n"), None);
     }
 
     #[test]
