@@ -79,6 +79,11 @@ impl Checkout {
         self.target.join("guests")
     }
 
+    /// Where tests and proofs write. nextest ignores a target directory in another place.
+    pub fn outputs(&self) -> [PathBuf; 2] {
+        [self.target.clone(), self.root.join("target/nextest")]
+    }
+
     /// A cargo command that runs in the root of the checkout.
     pub fn cargo(&self, arguments: &[&str]) -> Command {
         let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());

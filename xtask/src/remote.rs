@@ -43,7 +43,7 @@ pub fn in_lab(checkout: &Checkout, profile: Profile, name: &str, arguments: &[Os
     )?;
     let mut command = command(checkout, profile, name, arguments)?;
     build::export(checkout, profile, &mut command);
-    root.finish(command, &checkout.target)
+    root.finish(command, checkout)
 }
 
 pub fn simulate(checkout: &Checkout, profile: Profile, name: &str, arguments: &[OsString]) -> Result<ExitCode> {

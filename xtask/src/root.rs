@@ -4,14 +4,18 @@
 
 use std::ffi::OsString;
 use std::io::IsTerminal;
-use std::path::Path;
+use std::path::PathBuf;
 use std::process::{Command, ExitCode};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use rustix::process::{getgid, getuid};
+use signal_hook::consts::SIGINT;
+use signal_hook::flag;
 
+use crate::checkout::Checkout;
 use crate::{deadline, step};
 
 /// Shorter than the time for which sudo remembers a password. A build takes longer than that.
@@ -69,29 +73,40 @@ impl Root {
         sudo
     }
 
-    /// Runs the last command of this program as root. It may write to the `target` directory.
-    pub fn finish(self, command: Command, target: &Path) -> Result<ExitCode> {
+    /// Runs the last command of this program as root. It may write to the target directory.
+    pub fn finish(self, command: Command, checkout: &Checkout) -> Result<ExitCode> {
         if self == Root::Already {
             return step::exec(command);
         }
-        // Ctrl-C ends the command, and this program stays to return its files.
-        signal_hook::flag::register(signal_hook::consts::SIGINT, Arc::default())?;
-        let status = self.wrap(command).status().context("cannot start sudo")?;
-        self.return_files(target);
+        let run = |_: &AtomicBool| self.wrap(command).status().context("cannot start sudo");
+        let status = self.returning_files(&checkout.outputs(), run)?;
         let code = status.code().and_then(|code| u8::try_from(code).ok());
         Ok(code.map_or(ExitCode::FAILURE, ExitCode::from))
     }
 
-    /// Gives the files that root has written back to the user, so that `cargo clean` can remove them.
-    pub fn return_files(self, directory: &Path) {
-        if self == Root::Sudo {
+    /// Does `work`, and gives the files that root has written back to the user, so that `cargo clean` can remove them.
+    ///
+    /// Meanwhile, Ctrl-C ends only the commands that run. It sets the argument of `work`, which must then start no more.
+    pub fn returning_files<T>(self, directories: &[PathBuf], work: impl FnOnce(&AtomicBool) -> Result<T>) -> Result<T> {
+        let is_interrupted = Arc::<AtomicBool>::default();
+        if self == Root::Already {
+            return work(&is_interrupted);
+        }
+        let is_done = Arc::<AtomicBool>::default();
+        flag::register(SIGINT, Arc::clone(&is_interrupted))?;
+        flag::register_conditional_default(SIGINT, Arc::clone(&is_done))?;
+        let result = work(&is_interrupted);
+        let owner = format!("{}:{}", getuid().as_raw(), getgid().as_raw());
+        for directory in directories.iter().filter(|directory| directory.exists()) {
             let mut chown = Command::new("chown");
-            let owner = format!("{}:{}", getuid().as_raw(), getgid().as_raw());
-            chown.args(["--recursive", "--from=0", &owner]).arg(directory);
+            // The directory may be a link, so that one is followed, and none of those in it.
+            chown.args(["--recursive", "--from=0", &owner]).arg(directory.join("."));
             if !step::succeeds(&mut self.wrap(chown)) {
                 eprintln!("warning: some files in {} still belong to root", directory.display());
             }
         }
+        is_done.store(true, Ordering::Relaxed);
+        result
     }
 }
 
@@ -129,6 +144,6 @@ mod tests {
         let sudo = Root::Sudo.wrap(command);
         let arguments: Vec<_> = sudo.get_args().collect();
         assert_eq!(arguments[4..], ["NAME=a value", "program", "two words"]);
-        assert_eq!(sudo.get_current_dir(), Some(Path::new("/tmp")));
+        assert_eq!(sudo.get_current_dir(), Some("/tmp".as_ref()));
     }
 }

@@ -50,5 +50,5 @@ pub fn run(checkout: &Checkout, tier: Tier, names: &[String]) -> Result<ExitCode
     if !verifies {
         runner.arg("--ignore-default-filter").args(names);
     }
-    root.finish(runner, &checkout.target)
+    root.finish(runner, checkout)
 }

@@ -21,7 +21,7 @@ mod recipe;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::process::{Command, ExitCode, Stdio};
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
@@ -124,12 +124,12 @@ fn ensure(checkout: &Checkout, kind: Kind) -> Result<PathBuf> {
     if kind == Kind::Debian && Root::require()? == Root::Sudo {
         let mut xtask = Command::new(checkout.binary(Profile::Dev, "xtask"));
         xtask.args(["guest-image", kind.name()]);
-        let built = step::run(
-            "build the debian guest as root",
-            Root::Sudo.wrap(xtask).stdout(std::io::stderr()),
-        );
-        Root::Sudo.return_files(guests);
-        return built.map(|()| directory);
+        let mut xtask = Root::Sudo.wrap(xtask);
+        xtask.stdin(Stdio::null()).stdout(std::io::stderr());
+        let build = |_: &_| step::run("build the debian guest as root", &mut xtask);
+        return Root::Sudo
+            .returning_files(std::slice::from_ref(guests), build)
+            .map(|()| directory);
     }
     let _only_builder = lock(guests)?;
     // Another process may have built the guest while it held the lock.

@@ -11,8 +11,9 @@ mod record;
 mod run;
 
 use std::process::{Command, ExitCode};
+use std::sync::atomic::Ordering;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::builder::{PossibleValue, PossibleValuesParser};
 
 use crate::build::{self, Targets};
@@ -70,17 +71,18 @@ pub fn run(checkout: &Checkout, options: &Options) -> Result<ExitCode> {
     let origin = origin(checkout, profile, options.quick)?;
     let runner = prepare(checkout, profile, &kinds, options)?;
     let mut outcomes = Vec::new();
-    let ran = runner.run_all(&kinds, |kind, outcome| {
-        step::announce(&format!("{}: {}", kind.name, outcome.verdict()));
-        if options.record {
-            // At once, so that an interrupted run keeps what it has.
-            record::merge(&checkout.root, &kind.name, origin.stamp(outcome.to_json()))?;
-        }
-        outcomes.push((kind.name.as_str(), outcome));
-        Ok(())
-    });
-    runner.root.return_files(&checkout.target);
-    ran?;
+    runner.root.returning_files(&checkout.outputs(), |is_interrupted| {
+        runner.run_all(&kinds, |kind, outcome| {
+            ensure!(!is_interrupted.load(Ordering::Relaxed), "interrupted");
+            step::announce(&format!("{}: {}", kind.name, outcome.verdict()));
+            if options.record {
+                // At once, so that an interrupted run keeps what it has.
+                record::merge(&checkout.root, &kind.name, origin.stamp(outcome.to_json()))?;
+            }
+            outcomes.push((kind.name.as_str(), outcome));
+            Ok(())
+        })
+    })?;
     let failed: Vec<_> = outcomes.iter().filter(|(_, outcome)| outcome.failed > 0).collect();
     for (name, outcome) in failed.iter().filter(|_| outcomes.len() > 1) {
         eprintln!("{name}: {}", outcome.verdict());

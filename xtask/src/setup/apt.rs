@@ -5,7 +5,7 @@
 //! that was refused. That is safe, because apt takes its locks before it changes anything.
 
 use std::io::{Read, Seek};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -74,8 +74,8 @@ fn as_root(arguments: &[&str]) -> Result<Command> {
     apt_get.arg("--quiet").args(arguments);
     apt_get.env("DEBIAN_FRONTEND", "noninteractive").env("LC_ALL", "C");
     let mut apt_get = Root::require()?.wrap(apt_get);
-    // Stdout is reserved for results.
-    apt_get.stdout(std::io::stderr());
+    // Stdout is reserved for results. With the terminal as its input, sudo would take Ctrl-C away from the compiler.
+    apt_get.stdin(Stdio::null()).stdout(std::io::stderr());
     Ok(apt_get)
 }
 
