@@ -10,8 +10,10 @@ mod outcome;
 mod record;
 mod run;
 
+use std::path::Path;
 use std::process::{Command, ExitCode};
 use std::sync::atomic::Ordering;
+use std::time::SystemTime;
 
 use anyhow::{Context, Result, ensure};
 use clap::builder::{PossibleValue, PossibleValuesParser};
@@ -68,13 +70,17 @@ pub fn run(checkout: &Checkout, options: &Options) -> Result<ExitCode> {
     }
     let kinds: Vec<&Kind> = KINDS.iter().filter(|kind| options.selects(kind)).collect();
     let profile = Profile::of(options.release);
-    let origin = origin(checkout, profile, options.quick)?;
+    let mut origin = origin(checkout, profile, options.quick)?;
     let runner = prepare(checkout, profile, &kinds, options)?;
+    let programs = checkout.binary(profile, "");
+    let built = last_build(&programs);
     let mut outcomes = Vec::new();
     runner.root.returning_files(&checkout.outputs(), |is_interrupted| {
         runner.run_all(&kinds, |kind, outcome| {
             ensure!(!is_interrupted.load(Ordering::Relaxed), "interrupted");
             step::announce(&format!("{}: {}", kind.name, outcome.verdict()));
+            // Each kind starts the programs that are there at that moment.
+            origin.dirty |= last_build(&programs) != built;
             if options.record {
                 // At once, so that an interrupted run keeps what it has.
                 record::merge(&checkout.root, &kind.name, origin.stamp(outcome.to_json()))?;
@@ -133,6 +139,16 @@ fn prepare<'a>(
     })
 }
 
+/// When a program of the project in this directory was last linked.
+fn last_build(directory: &Path) -> Option<SystemTime> {
+    let entries = std::fs::read_dir(directory).ok()?.flatten();
+    entries
+        .filter(|entry| entry.path().extension().is_none() && entry.path().is_file())
+        .filter(|entry| !entry.file_name().to_string_lossy().starts_with('.'))
+        .filter_map(|entry| entry.metadata().ok()?.modified().ok())
+        .max()
+}
+
 fn origin(checkout: &Checkout, profile: Profile, quick: bool) -> Result<Origin> {
     // A source archive has no commit.
     let git = |arguments: &[&str]| {
@@ -157,13 +173,44 @@ fn origin(checkout: &Checkout, profile: Profile, quick: bool) -> Result<Origin> 
         &recorded[1],
         ":!runbooks/*.md",
     ]);
+    // It also writes the tables of the runbooks. Their commands are tested, so any other line counts.
+    let in_runbooks = git(&["diff", "HEAD", "--ignore-matching-lines=^|", "--", "runbooks"]);
     Ok(Origin {
         commit: git(&["rev-parse", "HEAD"]),
-        dirty: changes.is_none_or(|changes| !changes.is_empty()),
+        dirty: [changes, in_runbooks]
+            .iter()
+            .any(|changes| changes.as_deref() != Some("")),
         build: if profile == Profile::Release { "release" } else { "test" },
         quick,
         cores: std::thread::available_parallelism()
             .context("cannot count the processors")?
             .get(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn only_a_new_program_counts_as_a_new_build() {
+        let directory = tempfile::tempdir().unwrap();
+        let write = |name, second| {
+            let time = SystemTime::UNIX_EPOCH + Duration::from_secs(second);
+            File::create(directory.path().join(name))
+                .unwrap()
+                .set_modified(time)
+                .unwrap();
+            Some(time)
+        };
+        let built = write("plasmavmc-server", 1);
+        write("test-binaries.json", 2);
+        write(".cargo-lock", 2);
+        assert_eq!(last_build(directory.path()), built);
+        let rebuilt = write("plasmavmc-guard", 3);
+        assert_eq!(last_build(directory.path()), rebuilt);
+    }
 }
