@@ -141,9 +141,8 @@ s = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 s.connect(sys.argv[1]); s.settimeout(20)
 print(s.recv(1000).decode())";
     let socket = place.directory().join("guard.sock");
-    let Ok(output) = Command::new("python3").arg("-c").arg(script).arg(&socket).output() else {
-        return;
-    };
+    let output = Command::new("python3").arg("-c").arg(script).arg(&socket).output();
+    let output = output.expect("python3, which `cargo xtask setup` installs");
     let said = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(
         said.contains(r#""not_allowed":{"uid":65534,"allowed":0}"#),

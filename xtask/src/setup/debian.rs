@@ -61,6 +61,11 @@ pub const FOR_NAMESPACES: &[Program] = &[
         used_for: "finding processes as the runbooks do",
     },
     Program {
+        name: "python3",
+        package: "python3",
+        used_for: "a client of the guard that is another user",
+    },
+    Program {
         name: FAKETIME,
         package: "libfaketime",
         used_for: "stepping the clock of a host",
