@@ -1,6 +1,6 @@
 # Ends what runs in $DIRECTORY when the end of the input comes, which it does however the owner of the pipe ends,
-# and removes the directory, unless $KEEP says not to. Only our own programs and QEMUs are ended: a shell that
-# somebody left in the directory is theirs. Deaf to Ctrl-C, which reaches the owner and this process alike.
+# and removes the directory, unless $KEEP says not to. Only our own programs, QEMU and libvirt are ended: a shell
+# that somebody left in the directory is theirs. Deaf to Ctrl-C, which reaches the owner and this process alike.
 trap '' INT TERM HUP
 while read -r _; do :; done
 
@@ -11,7 +11,7 @@ here() {
         grep -lsF -f - /proc/[0-9]*/cmdline <<<"$DIRECTORY"
     } | cut -d/ -f3 | sort -u | while read -r pid; do
         read -r name 2>/dev/null <"/proc/$pid/comm" || continue
-        case $name in plasmavmc* | qemu-*) echo "$pid" ;; esac
+        case $name in plasmavmc* | qemu-* | libvirtd) echo "$pid" ;; esac
     done
 }
 
