@@ -1,16 +1,11 @@
 //! The checkers of `torture kv` find every built-in defect.
 
 use std::process::Command;
-use std::sync::{Mutex, PoisonError};
 
 use serde_json::Value;
 
-/// One run at a time: the runs have timeouts, and two on a small machine would slow each other down.
-static TURN: Mutex<()> = Mutex::new(());
-
 /// Runs the program. Returns its success and the JSON of its last line.
 fn torture(arguments: &[&str]) -> (bool, Value) {
-    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
     let output = Command::new(env!("CARGO_BIN_EXE_plasmavmc-torture"))
         .args(arguments)
         .output()
