@@ -83,7 +83,7 @@ impl Tool {
         self.find(checkout).or_else(|_| self.install(checkout)).map(drop)
     }
 
-    /// The path of our own program, which is installed unless it is there.
+    /// Installs our own program, in place of what is there, and returns its path.
     pub fn install(&self, checkout: &Checkout) -> Result<PathBuf> {
         let directory = self.directory(checkout);
         let conda = CONDA_CLIENTS.into_iter().find_map(step::find_program);
@@ -93,13 +93,11 @@ impl Tool {
             self.crate_version.map(Source::Cargo),
         ];
         for source in sources.into_iter().flatten() {
-            if self.ours(checkout).is_some() {
-                break;
-            }
             // An installation that failed or was interrupted may have left some files.
             let _ = std::fs::remove_dir_all(&directory);
-            if let Err(error) = self.install_from(&source, checkout, &directory) {
-                eprintln!("warning: {error:#}");
+            match self.install_from(&source, checkout, &directory) {
+                Ok(()) => break,
+                Err(error) => eprintln!("warning: {error:#}"),
             }
         }
         self.ours(checkout).with_context(|| {
