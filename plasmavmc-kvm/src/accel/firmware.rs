@@ -123,15 +123,17 @@ const CODE: [u8; 400] = [
     0xf4, // 140 hlt
     0x83, 0xfb, 0x10, // 141 cmp ebx, 16
     0x72, 0xfa, // 144 jb wait
-    // Report success: QEMU exits with the status 0x2a * 2 + 1.
+    // Success: QEMU exits with the status 0x2a * 2 + 1.
     0xb0, 0x2a, // 146 mov al, 0x2a
-    0xe6, 0xf4, // 148 out 0xf4, al
+    0xeb, 0x02, // 148 jmp done
     //
-    // fail: Report that a value was not the expected one.
-    0xfa, // 14a cli
-    0xb0, 0x15, // 14b mov al, 0x15
-    0xe6, 0xf4, // 14d out 0xf4, al
-    0xeb, 0xf9, // 14f jmp fail
+    // fail: A value was not the expected one.
+    0xb0, 0x15, // 14a mov al, 0x15
+    //
+    // done: Report this result and never another. QEMU 10 lets the guest run on for a moment, and the last report counts.
+    0xfa, // 14c cli
+    0xe6, 0xf4, // 14d report: out 0xf4, al
+    0xeb, 0xfc, // 14f jmp report
     //
     // tick: Vector 0x30: count, acknowledge the interrupt, return.
     0xff, 0xc3, // 151 inc ebx
@@ -169,11 +171,13 @@ mod tests {
     }
 
     #[test]
-    fn the_code_reports_to_the_port_that_is_offered() {
-        let report = |value: u8| [0xb0, value, 0xe6, EXIT_PORT.to_le_bytes()[0]];
+    fn the_code_reports_one_result_to_the_port_that_is_offered() {
+        let count = |code: &[u8]| CODE.windows(code.len()).filter(|bytes| *bytes == code).count();
+        let out = [0xe6, EXIT_PORT.to_le_bytes()[0]];
+        assert_eq!(count(&out), 1);
+        assert_eq!(count(&[out, [0xeb, 0xfc]].concat()), 1, "only the same report follows");
         for status in [STATUS_PASSED, STATUS_FAILED] {
-            let value = u8::try_from(status / 2).unwrap();
-            assert!(CODE.windows(4).any(|bytes| bytes == report(value)), "{status}");
+            assert_eq!(count(&[0xb0, u8::try_from(status / 2).unwrap()]), 1, "{status}");
         }
     }
 }
