@@ -106,10 +106,7 @@ impl Copies {
 
     /// Cuts the connections to replicas. What waits for them fails at once, even if QEMU itself waits.
     pub(super) async fn cut(&self, replicas: &[ReplicaName]) -> Result<(), CopiesError> {
-        for node in self.nodes_of(replicas) {
-            self.yank(&node).await?;
-        }
-        Ok(())
+        self.cut_nodes(&self.nodes_of(replicas)).await
     }
 
     /// The same for all but these, also for those that the caller does not know.
@@ -118,13 +115,25 @@ impl Copies {
         let connections = self.qmp.execute_urgent("query-yank", json!({}), COMMAND).await?;
         let connections = connections.as_array().into_iter().flatten();
         let nodes = connections.filter_map(|connection| connection["node-name"].as_str());
-        let others: Vec<&str> = nodes
-            .filter(|node| !staying.iter().any(|stays| stays == node))
-            .collect();
-        for node in others {
-            self.yank(node).await?;
+        let others = nodes.map(str::to_owned).filter(|node| !staying.contains(node));
+        self.cut_nodes(&others.collect::<Vec<_>>()).await
+    }
+
+    /// All in one command, because each command may have to wait for a blocked main loop.
+    async fn cut_nodes(&self, nodes: &[String]) -> Result<(), CopiesError> {
+        if nodes.is_empty() {
+            return Ok(());
         }
-        Ok(())
+        match self.yank(nodes).await {
+            // QEMU cuts none if one of them does not exist.
+            Err(QmpError::Refused { .. }) if nodes.len() > 1 => {
+                for node in nodes.chunks(1) {
+                    unless_refused(self.yank(node).await)?;
+                }
+                Ok(())
+            }
+            result => Ok(unless_refused(result)?),
+        }
     }
 
     /// Sends `yank` in band, so that QEMU's main loop executes it.
@@ -132,19 +141,18 @@ impl Copies {
     /// Out of band, it runs on another thread and takes two locks in the opposite order of NBD's reconnect, which the
     /// main loop starts right after a failed write: QEMU can deadlock. So that is only for a main loop that is blocked,
     /// as it is while it waits for a silent replica.
-    async fn yank(&self, node: &str) -> Result<(), CopiesError> {
-        let instances = json!({ "instances": [{ "type": "block-node", "node-name": node }] });
-        let result = match self
-            .qmp
-            .execute_raw("yank", instances.clone(), YANK_IN_BAND_TIMEOUT)
-            .await
-        {
+    async fn yank(&self, nodes: &[String]) -> Result<Value, QmpError> {
+        let instances = nodes
+            .iter()
+            .map(|node| json!({ "type": "block-node", "node-name": node }));
+        let instances = json!({ "instances": instances.collect::<Vec<_>>() });
+        let in_band = self.qmp.execute_raw("yank", instances.clone(), YANK_IN_BAND_TIMEOUT);
+        match in_band.await {
             Err(QmpError::NoAnswer { .. } | QmpError::NotSent { .. }) => {
                 self.qmp.execute_urgent("yank", instances, COMMAND).await
             }
             result => result,
-        };
-        Ok(unless_refused(result)?)
+        }
     }
 
     pub(super) async fn status(&self) -> Result<String, CopiesError> {

@@ -161,6 +161,46 @@ async fn a_silent_replica_is_cut_off_while_qemu_waits_for_it() {
     cut_during_a_write(false, 1).await;
 }
 
+/// Cuts off a silent replica that has `attached` of `disks` disks, while QEMU waits for the last of these.
+async fn time_to_cut(disks: usize, attached: usize) -> Duration {
+    let disks: Vec<Disk> = (0..disks)
+        .map(|number| {
+            let location = DiskLocation::File { path: "/disk".into() };
+            Disk::new(ShortName::new(format!("d{number}")).unwrap(), location, 1)
+        })
+        .collect();
+    let (qemu, mut copies) = start(&disks[0]).await;
+    copies.disks = disks.into_iter().collect();
+    let socket = qemu.directory.path().join("nbd");
+    failing_replica(socket.clone(), false).await;
+    let replicas = [ReplicaName::new("b", 1, 1)];
+    let nodes = copies.nodes_of(&replicas);
+    for node in &nodes[..attached] {
+        let server = json!({ "type": "unix", "path": socket });
+        let replica = json!({ "driver": "nbd", "node-name": node, "server": server, "reconnect-delay": 0 });
+        copies.ask("blockdev-add", replica).await.unwrap();
+    }
+    let write = json!({ "command-line": format!("qemu-io {} \"write 0 4k\"", nodes[attached - 1]) });
+    let begun = Instant::now();
+    let (written, cut) = tokio::join!(biased; copies.ask("human-monitor-command", write), copies.cut(&replicas));
+    assert!(written.is_ok() && cut.is_ok(), "{written:?}, {cut:?}");
+    begun.elapsed()
+}
+
+#[tokio::test]
+async fn the_wait_for_a_blocked_qemu_is_not_repeated_for_each_disk() {
+    let took = time_to_cut(32, 32).await;
+    assert!(
+        (YANK_IN_BAND_TIMEOUT..YANK_IN_BAND_TIMEOUT * 16).contains(&took),
+        "{took:?}"
+    );
+}
+
+#[tokio::test]
+async fn a_replica_that_is_only_partly_attached_is_cut_off() {
+    time_to_cut(3, 2).await;
+}
+
 mod slow {
     /// With `yank` out of band, QEMU 7.2 deadlocks once in some thousand rounds.
     #[tokio::test]
