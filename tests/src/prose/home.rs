@@ -248,10 +248,15 @@ impl Home {
         self.lab[host].processes().into_iter().filter_map(name).collect()
     }
 
+    /// The QEMUs of VMs, without those that a starting server asks about their features.
     pub fn qemus(&self, host: usize) -> Vec<u32> {
+        let has_uuid = |pid: &u32| {
+            let command = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+            command.split(|byte| *byte == 0).any(|word| word == b"-uuid")
+        };
         let processes = self.processes(host).into_iter();
         let qemus = processes.filter(|(_, name)| name.starts_with("qemu-system"));
-        qemus.map(|(pid, _)| pid).collect()
+        qemus.map(|(pid, _)| pid).filter(has_uuid).collect()
     }
 
     fn last_words(&self, host: usize) -> String {
