@@ -21,6 +21,15 @@ use crate::{deadline, step};
 /// Shorter than the time for which sudo remembers a password. A build takes longer than that.
 const SUDO_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Variables besides `HOME` that name directories of the user.
+const USER_DIRECTORIES: [&str; 5] = [
+    "XDG_CACHE_HOME",
+    "XDG_CONFIG_HOME",
+    "XDG_DATA_HOME",
+    "XDG_RUNTIME_DIR",
+    "XDG_STATE_HOME",
+];
+
 /// A way to get root privileges.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Root {
@@ -57,7 +66,9 @@ impl Root {
             return command;
         }
         let mut sudo = Command::new("sudo");
-        sudo.args(["--non-interactive", "--preserve-env", "env"]);
+        // Root's browser and others must not write to the user's home: the user could not read that directory again.
+        sudo.args(["--non-interactive", "--preserve-env", "--set-home", "env"]);
+        sudo.args(USER_DIRECTORIES.map(|name| format!("--unset={name}")));
         // sudo replaces the search path. That of a user often lacks the tools for administrators.
         let mut path = OsString::from("PATH=");
         path.push(std::env::var_os("PATH").unwrap_or_default());
@@ -143,7 +154,11 @@ mod tests {
         command.arg("two words").env("NAME", "a value").current_dir("/tmp");
         let sudo = Root::Sudo.wrap(command);
         let arguments: Vec<_> = sudo.get_args().collect();
-        assert_eq!(arguments[4..], ["NAME=a value", "program", "two words"]);
+        assert_eq!(
+            arguments[arguments.len() - 3..],
+            ["NAME=a value", "program", "two words"]
+        );
+        assert!(arguments.contains(&"--set-home".as_ref()));
         assert_eq!(sudo.get_current_dir(), Some("/tmp".as_ref()));
     }
 }
