@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 
 use super::debian::{self, Program};
 use crate::checkout::Checkout;
@@ -132,7 +132,16 @@ impl Tool {
         };
         // Stdout is reserved for results.
         step::run(&what, command.arg(directory).stdout(std::io::stderr()))?;
-        ensure!(self.ours(checkout).is_some(), "{what}: it does not run on this machine");
+        let program = self
+            .ours(checkout)
+            .with_context(|| format!("{what}: it does not run on this machine"))?;
+        // Users find it in `bin`, whatever its source. pip may have put a script there that needs Python's search path.
+        let link = directory.join("bin").join(name);
+        if program != link {
+            std::fs::create_dir_all(directory.join("bin"))?;
+            let _ = std::fs::remove_file(&link);
+            std::os::unix::fs::symlink(Path::new("..").join(self.pip_path), &link)?;
+        }
         Ok(())
     }
 
