@@ -49,7 +49,8 @@ use crate::test::Tier;
                   cargo xtask check   while you work: lints, and the tests that start no cluster\n  \
                   cargo xtask test    before a push, and in the CI: that, and clusters\n  \
                   cargo xtask prove   before a release: tortures, simulations, slow tests, benchmarks\n\n\
-                  Exit status: 0 done, 1 failed, 2 wrong usage."
+                  Exit status: 0 done, 1 failed, 2 wrong usage. check and test end with that of nextest: \
+                  100 if a test failed, 4 if no test has the name."
 )]
 struct Cli {
     #[command(subcommand)]
@@ -83,7 +84,8 @@ enum Command {
                       ends tests that hang and never retries one."
     )]
     Test {
-        /// Run only the tests whose names contain one of these, also slow ones, and skip `verify`
+        /// Run only the tests whose names contain one of these, also slow ones, and skip `verify`. Examples: agent_gate,
+        /// cluster::failover, cluster/failover.rs
         #[arg(value_name = "NAME")]
         names: Vec<String>,
     },
@@ -91,8 +93,9 @@ enum Command {
     #[command(
         after_help = "tests/proofs.toml has the command and the bars of each kind. The times are those of two cores.\n\n\
                       The JSON object has `commit`, `dirty`, `build`, and the counts `passed` and `failed`. The keys of a \
-                      single kind stand beside them; several kinds stand under their names. The exit status is 0 only \
-                      if all bars hold.\n\n\
+                      single kind stand beside them; several kinds stand under their names. Each kind also has `reasons`, \
+                      why it failed, and `missed_goals`, which do not fail it. The exit status is 0 only if all bars \
+                      hold.\n\n\
                       Examples:\n  cargo xtask prove --quick\n  cargo xtask prove ha disks --record\n  \
                       cargo xtask prove bench-kv --release"
     )]

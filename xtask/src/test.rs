@@ -48,7 +48,30 @@ pub fn run(checkout: &Checkout, tier: Tier, names: &[String]) -> Result<ExitCode
     ));
     let mut runner = nextest.command(profile);
     if !verifies {
-        runner.arg("--ignore-default-filter").args(names);
+        runner.args(["--ignore-default-filter", "--no-tests=fail"]);
+        runner.args(names.iter().map(|name| as_module_path(name)));
     }
     root.finish(runner, checkout)
+}
+
+/// The documentation names tests by their files, and nextest by their modules.
+fn as_module_path(name: &str) -> String {
+    let name = name.trim_end_matches("/mod.rs").trim_end_matches(".rs");
+    name.trim_start_matches("tests/")
+        .trim_start_matches("system/")
+        .replace('/', "::")
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_test_is_named_by_its_file_or_its_module() {
+        for name in [
+            "cluster/page.rs",
+            "tests/tests/system/cluster/page/mod.rs",
+            "cluster::page",
+        ] {
+            assert_eq!(super::as_module_path(name), "cluster::page");
+        }
+    }
 }

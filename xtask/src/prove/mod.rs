@@ -48,7 +48,12 @@ pub struct Options {
 
 fn kind_names() -> PossibleValuesParser {
     let value = |kind: &'static Kind| {
-        PossibleValue::new(kind.name.as_str()).help(format!("{} ({} min)", kind.about, kind.minutes))
+        let quick = if kind.quick.is_some() {
+            ", less with --quick"
+        } else {
+            ""
+        };
+        PossibleValue::new(kind.name.as_str()).help(format!("{} (about {} min{quick})", kind.about, kind.minutes))
     };
     PossibleValuesParser::new(KINDS.iter().map(value))
 }
@@ -84,6 +89,12 @@ pub fn run(checkout: &Checkout, options: &Options) -> Result<ExitCode> {
             if options.record {
                 // At once, so that an interrupted run keeps what it has.
                 record::merge(&checkout.root, &kind.name, origin.stamp(outcome.to_json()))?;
+                let changes = if origin.dirty {
+                    ", marked as measured with changes"
+                } else {
+                    ""
+                };
+                eprintln!("    recorded in {} and {}{changes}", record::RESULTS, record::TABLES);
             }
             outcomes.push((kind.name.as_str(), outcome));
             Ok(())

@@ -79,7 +79,8 @@ impl Outcome {
                 }
                 continue;
             };
-            let miss = |limit| format!("{} is {value}, and should be {limit}", figure.key);
+            let rounded = (value * 1000.0).round() / 1000.0;
+            let miss = |limit| format!("{} is {rounded}, and should be {limit}", figure.key);
             let applies = |bar: &Limit| !quick || matches!(bar, Limit::AtMost(_));
             if let Some(bar) = figure.bar.filter(|bar| applies(bar) && !bar.holds_for(value)) {
                 outcome.fail(miss(bar));
