@@ -15,6 +15,8 @@ use crate::qmp::QmpError;
 
 /// After this time, QEMU's main loop counts as blocked.
 const YANK_IN_BAND_TIMEOUT: Duration = Duration::from_millis(200);
+/// If it has not answered so long after a cut, it waits for another disk. The guest waits this long for each disk.
+const YANK_WAKE_UP_TIMEOUT: Duration = Duration::from_millis(20);
 
 impl Copies {
     /// Pauses the guest, copies what is left, and lets the replica take part in every write, beside those that stay.
@@ -119,40 +121,28 @@ impl Copies {
         self.cut_nodes(&others.collect::<Vec<_>>()).await
     }
 
-    /// All in one command, because each command may have to wait for a blocked main loop.
-    async fn cut_nodes(&self, nodes: &[String]) -> Result<(), CopiesError> {
-        if nodes.is_empty() {
-            return Ok(());
-        }
-        match self.yank(nodes).await {
-            // QEMU cuts none if one of them does not exist.
-            Err(QmpError::Refused { .. }) if nodes.len() > 1 => {
-                for node in nodes.chunks(1) {
-                    unless_refused(self.yank(node).await)?;
-                }
-                Ok(())
-            }
-            result => Ok(unless_refused(result)?),
-        }
-    }
-
     /// Sends `yank` in band, so that QEMU's main loop executes it.
     ///
     /// Out of band, it runs on another thread and takes two locks in the opposite order of NBD's reconnect, which the
     /// main loop starts right after a failed write: QEMU can deadlock. So that is only for a main loop that is blocked,
-    /// as it is while it waits for a silent replica.
-    async fn yank(&self, nodes: &[String]) -> Result<Value, QmpError> {
-        let instances = nodes
-            .iter()
-            .map(|node| json!({ "type": "block-node", "node-name": node }));
-        let instances = json!({ "instances": instances.collect::<Vec<_>>() });
-        let in_band = self.qmp.execute_raw("yank", instances.clone(), YANK_IN_BAND_TIMEOUT);
-        match in_band.await {
-            Err(QmpError::NoAnswer { .. } | QmpError::NotSent { .. }) => {
-                self.qmp.execute_urgent("yank", instances, COMMAND).await
-            }
-            result => result,
+    /// as it is while it waits for a silent replica, and for one node at a time: each cut may wake the main loop.
+    async fn cut_nodes(&self, nodes: &[String]) -> Result<(), CopiesError> {
+        let mut timeout = YANK_IN_BAND_TIMEOUT;
+        for node in nodes {
+            let instances = json!({ "instances": [{ "type": "block-node", "node-name": node }] });
+            let result = match self.qmp.execute_raw("yank", instances.clone(), timeout).await {
+                Err(QmpError::NoAnswer { .. } | QmpError::NotSent { .. }) => {
+                    timeout = YANK_WAKE_UP_TIMEOUT;
+                    self.qmp.execute_urgent("yank", instances, COMMAND).await
+                }
+                result => {
+                    timeout = YANK_IN_BAND_TIMEOUT;
+                    result
+                }
+            };
+            unless_refused(result)?;
         }
+        Ok(())
     }
 
     pub(super) async fn status(&self) -> Result<String, CopiesError> {

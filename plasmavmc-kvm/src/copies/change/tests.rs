@@ -1,6 +1,6 @@
 //! Changes that a server began and did not finish, and replicas that fail, with a real QEMU.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -125,19 +125,15 @@ async fn failing_replica(socket: PathBuf, disconnects: bool) {
 
 /// Writes to a failing replica and flushes, as QEMU does when it pauses a guest, and cuts the connection meanwhile.
 async fn cut_during_a_write(disconnects: bool, rounds: u64) {
-    let location = DiskLocation::File { path: "/disk".into() };
-    let disk = Disk::new(ShortName::new("root").unwrap(), location, 1);
-    let (qemu, copies) = start(&disk).await;
+    let (qemu, copies) = start_with_disks(1).await;
     let socket = qemu.directory.path().join("nbd");
     failing_replica(socket.clone(), disconnects).await;
     for round in 0..rounds {
         let name = ReplicaName::new("b", round, 1);
-        let node = name.node(&disk);
-        let server = json!({ "type": "unix", "path": socket });
-        let replica = json!({ "driver": "nbd", "node-name": node, "server": server, "reconnect-delay": 0 });
+        let node = name.node(&copies.disks[0]);
         let children = json!([memory("own"), node]);
         let set = json!({ "driver": "quorum", "node-name": "set", "vote-threshold": 2, "children": children });
-        let added = vec![("blockdev-add", replica), ("blockdev-add", set)];
+        let added = vec![("blockdev-add", nbd(&node, &socket)), ("blockdev-add", set)];
         copies.carry_out(vec![added]).await.unwrap();
 
         let mut events = copies.qmp.events();
@@ -161,9 +157,9 @@ async fn a_silent_replica_is_cut_off_while_qemu_waits_for_it() {
     cut_during_a_write(false, 1).await;
 }
 
-/// Cuts off a silent replica that has `attached` of `disks` disks, while QEMU waits for the last of these.
-async fn time_to_cut(disks: usize, attached: usize) -> Duration {
-    let disks: Vec<Disk> = (0..disks)
+/// A QEMU for a VM with so many disks.
+async fn start_with_disks(count: usize) -> (Qemu, Copies) {
+    let disks: Vec<Disk> = (0..count)
         .map(|number| {
             let location = DiskLocation::File { path: "/disk".into() };
             Disk::new(ShortName::new(format!("d{number}")).unwrap(), location, 1)
@@ -171,25 +167,29 @@ async fn time_to_cut(disks: usize, attached: usize) -> Duration {
         .collect();
     let (qemu, mut copies) = start(&disks[0]).await;
     copies.disks = disks.into_iter().collect();
+    (qemu, copies)
+}
+
+fn nbd(node: &str, socket: &Path) -> Value {
+    let server = json!({ "type": "unix", "path": socket });
+    json!({ "driver": "nbd", "node-name": node, "server": server, "reconnect-delay": 0 })
+}
+
+/// Cuts off a silent replica that has `attached` of `disks` disks, while QEMU waits for the last of these.
+async fn cut_off_in_time(disks: usize, attached: usize) {
+    let (qemu, copies) = start_with_disks(disks).await;
     let socket = qemu.directory.path().join("nbd");
     failing_replica(socket.clone(), false).await;
     let replicas = [ReplicaName::new("b", 1, 1)];
     let nodes = copies.nodes_of(&replicas);
     for node in &nodes[..attached] {
-        let server = json!({ "type": "unix", "path": socket });
-        let replica = json!({ "driver": "nbd", "node-name": node, "server": server, "reconnect-delay": 0 });
-        copies.ask("blockdev-add", replica).await.unwrap();
+        copies.ask("blockdev-add", nbd(node, &socket)).await.unwrap();
     }
     let write = json!({ "command-line": format!("qemu-io {} \"write 0 4k\"", nodes[attached - 1]) });
     let begun = Instant::now();
     let (written, cut) = tokio::join!(biased; copies.ask("human-monitor-command", write), copies.cut(&replicas));
     assert!(written.is_ok() && cut.is_ok(), "{written:?}, {cut:?}");
-    begun.elapsed()
-}
-
-#[tokio::test]
-async fn the_wait_for_a_blocked_qemu_is_not_repeated_for_each_disk() {
-    let took = time_to_cut(32, 32).await;
+    let took = begun.elapsed();
     assert!(
         (YANK_IN_BAND_TIMEOUT..YANK_IN_BAND_TIMEOUT * 16).contains(&took),
         "{took:?}"
@@ -197,8 +197,40 @@ async fn the_wait_for_a_blocked_qemu_is_not_repeated_for_each_disk() {
 }
 
 #[tokio::test]
+async fn the_wait_for_a_blocked_qemu_is_not_repeated_for_each_disk() {
+    cut_off_in_time(32, 32).await;
+}
+
+#[tokio::test]
 async fn a_replica_that_is_only_partly_attached_is_cut_off() {
-    time_to_cut(3, 2).await;
+    cut_off_in_time(32, 31).await;
+}
+
+/// QEMU pauses the guest and flushes all disks. It waits for the first, and then reconnects those that were reset.
+async fn cut_silent_and_reset_connections(rounds: u64) {
+    let (qemu, copies) = start_with_disks(4).await;
+    let [silent, reset] = ["silent", "reset"].map(|name| qemu.directory.path().join(name));
+    failing_replica(silent.clone(), false).await;
+    failing_replica(reset.clone(), true).await;
+    for round in 0..rounds {
+        let replicas = [ReplicaName::new("b", round, 1)];
+        let nodes = copies.nodes_of(&replicas);
+        copies.ask("blockdev-add", nbd(&nodes[0], &silent)).await.unwrap();
+        for node in &nodes[1..] {
+            copies.ask("blockdev-add", nbd(node, &reset)).await.unwrap();
+            let write = json!({ "command-line": format!("qemu-io {node} \"write 0 4k\"") });
+            copies.ask("human-monitor-command", write).await.unwrap();
+        }
+        let (paused, cut) = tokio::join!(biased; copies.ask("stop", json!({})), copies.cut(&replicas));
+        assert!(paused.is_ok() && cut.is_ok(), "round {round}: {paused:?}, {cut:?}");
+        let removals = nodes.iter().map(|node| remove(node)).collect();
+        copies.carry_out(vec![removals]).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_replica_is_cut_off_while_one_disk_waits_and_the_others_were_reset() {
+    cut_silent_and_reset_connections(5).await;
 }
 
 mod slow {
@@ -206,5 +238,10 @@ mod slow {
     #[tokio::test]
     async fn cutting_off_a_replica_that_has_just_failed_never_hangs_qemu() {
         super::cut_during_a_write(true, 20_000).await;
+    }
+
+    #[tokio::test]
+    async fn cutting_off_several_disks_of_a_blocked_qemu_never_hangs_it() {
+        super::cut_silent_and_reset_connections(200).await;
     }
 }
