@@ -7,7 +7,7 @@ use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -103,9 +103,11 @@ impl Root {
         if self == Root::Already {
             return work(&is_interrupted);
         }
-        let is_done = Arc::<AtomicBool>::default();
+        // A handler stays registered, so those of earlier calls must see this call's value.
+        static IS_DONE: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
+        IS_DONE.store(false, Ordering::Relaxed);
         flag::register(SIGINT, Arc::clone(&is_interrupted))?;
-        flag::register_conditional_default(SIGINT, Arc::clone(&is_done))?;
+        flag::register_conditional_default(SIGINT, Arc::clone(&IS_DONE))?;
         let result = work(&is_interrupted);
         let owner = format!("{}:{}", getuid().as_raw(), getgid().as_raw());
         for directory in directories.iter().filter(|directory| directory.exists()) {
@@ -116,7 +118,7 @@ impl Root {
                 eprintln!("warning: some files in {} still belong to root", directory.display());
             }
         }
-        is_done.store(true, Ordering::Relaxed);
+        IS_DONE.store(true, Ordering::Relaxed);
         result
     }
 }
@@ -147,6 +149,17 @@ fn keep_sudo_logged_in() {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn ctrl_c_waits_for_the_return_of_the_files_each_time() {
+        for _ in 0..2 {
+            let interrupt = |is_interrupted: &AtomicBool| {
+                signal_hook::low_level::raise(SIGINT)?;
+                Ok(is_interrupted.load(Ordering::Relaxed))
+            };
+            assert!(Root::Sudo.returning_files(&[], interrupt).unwrap());
+        }
+    }
 
     #[test]
     fn a_command_keeps_its_variables_arguments_and_directory_under_sudo() {
