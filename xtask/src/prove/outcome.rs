@@ -62,8 +62,9 @@ impl Outcome {
         outcome
     }
 
-    /// `output` ends with the report. Lower limits count work, so they do not apply to a `quick` run.
+    /// `output` ends with the report. Lower limits count work, so they do not apply to the short form of a kind.
     pub fn of_report(kind: &Kind, output: &str, quick: bool) -> Self {
+        let quick = quick && kind.quick.is_some();
         let mut outcome = Self {
             passed: 1,
             ..Self::default()
@@ -155,18 +156,23 @@ pub fn summary(outcomes: &[(&str, Outcome)]) -> Object {
 mod tests {
     use super::*;
 
-    fn judge(output: &str, quick: bool) -> Outcome {
+    fn sample() -> Kind {
         let kind = r#"
             name = "sample"
             about = ""
             run = "torture sample"
+            quick = "torture sample --quick"
             minutes = 1
             figures = [
                 { key = "faults", what = "", bar = ">= 100" },
                 { key = "problems", what = "", bar = "<= 0" },
                 { key = "pause.worst", what = "", goal = "<= 300" },
             ]"#;
-        Outcome::of_report(&toml::from_str(kind).unwrap(), output, quick)
+        toml::from_str(kind).unwrap()
+    }
+
+    fn judge(output: &str, quick: bool) -> Outcome {
+        Outcome::of_report(&sample(), output, quick)
     }
 
     const GOOD: &str = "progress\n{\"faults\":100,\"problems\":[],\"pause\":{\"worst\":300}}\n";
@@ -199,6 +205,13 @@ mod tests {
             "FAILED after 0 s: its result has no number problems",
         );
         check(("}}", "}}\npanicked"), false, "FAILED after 0 s: it printed no result");
+    }
+
+    #[test]
+    fn a_kind_without_a_short_form_keeps_all_its_bars() {
+        let mut kind = sample();
+        kind.quick = None;
+        assert_eq!(Outcome::of_report(&kind, &GOOD.replace("100", "99"), true).failed, 1);
     }
 
     #[test]
