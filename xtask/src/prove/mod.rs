@@ -35,7 +35,8 @@ pub struct Options {
     /// Run the short form of each kind. Without KIND, leave out the kinds that have none
     #[arg(long, conflicts_with = "record")]
     quick: bool,
-    /// Merge the results into docs/proofs.json, and write the tables of docs/BENCHMARKS.md and of the runbooks
+    /// Replace the result of each kind in docs/proofs.json, also if it fails, and write the tables of
+    /// docs/BENCHMARKS.md and of the runbooks. Commit first: otherwise the results are marked as measured with changes
     #[arg(long)]
     record: bool,
     /// Use an optimised build instead of the build of the tests
@@ -160,37 +161,28 @@ fn last_build(directory: &Path) -> Option<SystemTime> {
         .max()
 }
 
-fn origin(checkout: &Checkout, profile: Profile, quick: bool) -> Result<Origin> {
-    // A source archive has no commit.
-    let git = |arguments: &[&str]| {
-        let output = Command::new("git")
-            .current_dir(&checkout.root)
-            .args(arguments)
-            .output()
-            .ok()?;
-        output
-            .status
-            .success()
-            .then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
-    };
-    // What `--record` writes does not change what is measured.
-    let recorded = [record::RESULTS, record::TABLES].map(|file| format!(":!{file}"));
-    let changes = git(&[
-        "status",
-        "--porcelain",
-        "--",
-        ".",
-        &recorded[0],
-        &recorded[1],
-        ":!runbooks/*.md",
-    ]);
+/// The output of git, if it succeeds. A source archive has no repository.
+fn git(root: &Path, arguments: &[&str]) -> Option<String> {
+    let output = Command::new("git").current_dir(root).args(arguments).output().ok()?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    output.status.success().then(|| text.trim().to_owned())
+}
+
+/// Whether the checkout differs from its commit in more than what `--record` writes.
+fn is_dirty(root: &Path) -> bool {
+    let [results, tables] = [record::RESULTS, record::TABLES].map(|file| format!(":!{file}"));
+    let files = ["status", "--porcelain", "--", ".", &results, &tables, ":!runbooks/*.md"];
     // It also writes the tables of the runbooks. Their commands are tested, so any other line counts.
-    let in_runbooks = git(&["diff", "HEAD", "--ignore-matching-lines=^|", "--", "runbooks"]);
+    let runbooks = ["diff", "HEAD", "--ignore-matching-lines=^[|]", "--", "runbooks"];
+    [&files[..], &runbooks]
+        .iter()
+        .any(|arguments| git(root, arguments).as_deref() != Some(""))
+}
+
+fn origin(checkout: &Checkout, profile: Profile, quick: bool) -> Result<Origin> {
     Ok(Origin {
-        commit: git(&["rev-parse", "HEAD"]),
-        dirty: [changes, in_runbooks]
-            .iter()
-            .any(|changes| changes.as_deref() != Some("")),
+        commit: git(&checkout.root, &["rev-parse", "HEAD"]),
+        dirty: is_dirty(&checkout.root),
         build: if profile == Profile::Release { "release" } else { "test" },
         quick,
         cores: std::thread::available_parallelism()
@@ -205,6 +197,34 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+
+    #[test]
+    fn only_what_is_recorded_may_differ_from_the_commit() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path();
+        let write = |file: &str, text| {
+            let path = root.join(file);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, text).unwrap();
+        };
+        write("runbooks/a.md", "command\n| 1 s |\n");
+        assert!(is_dirty(root));
+        for command in [
+            "init",
+            "add .",
+            "-c user.name=test -c user.email=test -c commit.gpgSign=false commit --no-verify -m test",
+        ] {
+            git(root, &command.split(' ').collect::<Vec<_>>()).unwrap();
+        }
+        write("runbooks/a.md", "command\n| 2 s |\n");
+        write(record::RESULTS, "{}");
+        assert!(!is_dirty(root));
+        write("runbooks/a.md", "another command\n| 2 s |\n");
+        assert!(is_dirty(root));
+        write("runbooks/a.md", "command\n| 2 s |\n");
+        write("main.rs", "");
+        assert!(is_dirty(root));
+    }
 
     #[test]
     fn only_a_new_program_counts_as_a_new_build() {

@@ -66,6 +66,11 @@ pub const FOR_NAMESPACES: &[Program] = &[
         used_for: "a client of the guard that is another user",
     },
     Program {
+        name: "git",
+        package: "git",
+        used_for: "the commit that a proof is recorded under",
+    },
+    Program {
         name: FAKETIME,
         package: "libfaketime",
         used_for: "stepping the clock of a host",
