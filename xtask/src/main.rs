@@ -91,7 +91,9 @@ enum Command {
     },
     /// Run tortures, simulations, slow tests and benchmarks, and check their bars; the last line is one JSON object
     #[command(
-        after_help = "tests/proofs.toml has the command and the bars of each kind. The times are those of two cores.\n\n\
+        after_help = "tests/proofs.toml has the command and the bars of each kind. The times are those of two cores; \
+                      all kinds together take about two and a half hours. A bar is a limit that fails the kind if it is \
+                      missed. A short form is not held to the bars that ask for an amount of work.\n\n\
                       The JSON object has `commit`, `dirty`, `build`, and the counts `passed` and `failed`. The keys of a \
                       single kind stand beside them; several kinds stand under their names. Each kind also has `reasons`, \
                       why it failed, and `missed_goals`, which do not fail it. The exit status is 0 only if all bars \
