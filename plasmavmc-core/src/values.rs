@@ -1,12 +1,13 @@
 //! What is stored besides the data of plasmavmc-types.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::num::NonZeroU32;
 use std::str::FromStr;
 
 use plasmavmc_types::{
     HostId, Incarnation, LabelKey, LabelValue, OperationId, Role, SshKey, Timings, TokenId, UserName, VmId, VmName,
+    Volume,
 };
 use serde::{Deserialize, Serialize};
 
@@ -259,6 +260,9 @@ pub struct KeptDisks {
     /// The host that has them. `None`: they are in shared pools.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<HostId>,
+    /// See [`plasmavmc_types::VmRecord::raw_volumes`].
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub raw_volumes: BTreeSet<Volume>,
 }
 
 /// The time of a decision or an audit record, by which they are sorted. The salt distinguishes those of the same

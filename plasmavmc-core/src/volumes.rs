@@ -158,6 +158,7 @@ mod tests {
         let mut gone = Cluster::of_hosts(1).with_vm_of(2, with_root);
         check(&gone, "unknown");
         let kept = KeptDisks {
+            raw_volumes: std::collections::BTreeSet::new(),
             vm_name: VmName::new("vm1").unwrap(),
             at_ms: 1,
             options: String::new(),

@@ -9,7 +9,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use plasmavmc_kvm::argv::Placed;
-use plasmavmc_kvm::image::{QemuImg, described};
+use plasmavmc_kvm::image::{QemuImg, VerifiedDisk};
 use plasmavmc_types::{Disk, DiskAio, DiskCache, DiskDiscard};
 use serde::Deserialize;
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -103,11 +103,8 @@ impl Programs {
     ) -> Result<(Served, PathBuf, BTreeSet<u64>), ReplicaError> {
         let field = format!("disks[{}]", disk.name);
         let path = placed.resolve(&field, &disk.location)?.0.to_owned();
-        let mapped = timeout(
-            MAP_WITHIN,
-            map(&self.qemu_img, &described(&field, disk, placed)?, newest),
-        )
-        .await;
+        let name = VerifiedDisk::check(disk, placed).await?.qemu_img_name()?;
+        let mapped = timeout(MAP_WITHIN, map(&self.qemu_img, &name, newest)).await;
         let mapped = mapped.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         let (size_bytes, blocks) = mapped.map_err(ReplicaError::io("read", &path))?;
         let served = self.daemon.serve(disk, placed, !disk.read_only).await?;

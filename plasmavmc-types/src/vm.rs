@@ -1,9 +1,14 @@
 //! What the cluster stores about a VM besides its status: the desired state, and the host it is placed on.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use crate::invalid::Checks;
-use crate::{Generation, HostId, Incarnation, Invalid, VmId, VmNumber, VmSpec};
+use crate::{DiskFormat, Generation, HostId, Incarnation, Invalid, VmId, VmNumber, VmSpec, Volume};
+
+/// Bounds the size of a record.
+const MAX_FORMER_RAW_VOLUMES: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -34,12 +39,15 @@ pub struct VmRecordParts {
     /// By the wall clock of the host that received the call.
     #[serde(default)]
     pub created_at_ms: u64,
+    /// Raw volumes that the VM could write in earlier generations: see [`VmRecord::raw_volumes`].
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub former_raw_volumes: BTreeSet<Volume>,
 }
 
-impl VmRecord {
-    /// A new VM that is wanted on, without a creation time.
-    pub fn create(id: VmId, number: VmNumber, spec: VmSpec) -> Result<Self, Invalid> {
-        Self::from_parts(VmRecordParts {
+impl VmRecordParts {
+    /// The first generation of a VM that is wanted on, without a creation time.
+    pub fn new(id: VmId, number: VmNumber, spec: VmSpec) -> Self {
+        Self {
             id,
             number,
             spec,
@@ -48,7 +56,20 @@ impl VmRecord {
             deleted: false,
             keeps_disks: false,
             created_at_ms: 0,
-        })
+            former_raw_volumes: BTreeSet::new(),
+        }
+    }
+}
+
+fn raw_volumes_of(spec: &VmSpec) -> BTreeSet<Volume> {
+    let raw = spec.disks.iter().filter(|disk| disk.format == DiskFormat::Raw);
+    raw.filter_map(|disk| disk.own_volume()).collect()
+}
+
+impl VmRecord {
+    /// A new VM that is wanted on, without a creation time.
+    pub fn create(id: VmId, number: VmNumber, spec: VmSpec) -> Result<Self, Invalid> {
+        Self::from_parts(VmRecordParts::new(id, number, spec))
     }
 
     /// Makes a record from its fields, for example from stored ones, and checks them.
@@ -104,8 +125,31 @@ impl VmRecord {
         self.0.deleted
     }
 
+    /// The raw volumes that the guest can write, or ever could. They stay raw for life: the guest may have written a
+    /// qcow2 header, and QEMU would take that for its own.
+    pub fn raw_volumes(&self) -> BTreeSet<Volume> {
+        &raw_volumes_of(self.spec()) | &self.0.former_raw_volumes
+    }
+
     pub fn with_spec(&self, spec: VmSpec) -> Result<Self, Invalid> {
-        self.changed(|parts| parts.spec = spec)
+        let raw = self.raw_volumes();
+        let mut checks = Checks::of("VM change");
+        for (index, disk) in spec.disks.iter().enumerate() {
+            let backing = disk.backing.iter().map(|image| (&image.location, image.format));
+            for (location, format) in std::iter::once((&disk.location, disk.format)).chain(backing) {
+                let is_raw = raw.iter().any(|volume| volume.is_at(location));
+                checks.require(!is_raw || format == DiskFormat::Raw, format!("disks[{index}].format"), || {
+                    format!(
+                        "is qcow2, but {location} is raw, and the format of a volume cannot change. Use another volume \
+                         name for a new disk, or 'plasmavmc vm clone' to convert this one"
+                    )
+                });
+            }
+        }
+        let former = &raw - &raw_volumes_of(&spec);
+        checks.require_at_most("removed raw disks", former.len(), MAX_FORMER_RAW_VOLUMES);
+        checks.finish(())?;
+        self.changed(|parts| (parts.spec, parts.former_raw_volumes) = (spec, former))
     }
 
     pub fn with_power(&self, power: PowerWanted) -> Result<Self, Invalid> {
@@ -313,5 +357,52 @@ mod tests {
             incarnation: Incarnation::from_raw(u64::MAX),
         };
         assert_eq!(last.next(two), None);
+    }
+
+    #[test]
+    fn a_raw_volume_never_becomes_qcow2() {
+        use crate::{BackingImage, Disk, DiskLocation, PoolName, ShortName, VmName, VmSpecFields};
+
+        let disk = |name: &str, format| {
+            let location = DiskLocation::Volume {
+                pool: PoolName::new("default").unwrap(),
+                volume: ShortName::new(name).unwrap(),
+            };
+            Disk {
+                format,
+                ..Disk::new(ShortName::new(name).unwrap(), location, 8)
+            }
+        };
+        let spec = |disks| {
+            VmSpec::new(VmSpecFields {
+                disks,
+                ..VmSpecFields::new(VmName::new("web").unwrap(), 1, 64)
+            })
+            .unwrap()
+        };
+        let (raw, qcow2) = (disk("data", DiskFormat::Raw), disk("data", DiskFormat::Qcow2));
+        let id = VmId::from_uuid(uuid::Uuid::from_u128(1));
+        let attached = VmRecord::create(id, VmNumber::new(100).unwrap(), spec(vec![raw.clone()])).unwrap();
+        let removed = attached.with_spec(spec(Vec::new())).unwrap();
+        let read_only = Disk {
+            read_only: true,
+            ..qcow2.clone()
+        };
+        let clone = Disk {
+            backing: vec![BackingImage {
+                location: raw.location.clone(),
+                format: DiskFormat::Qcow2,
+            }],
+            ..disk("clone", DiskFormat::Qcow2)
+        };
+        for record in [attached, removed] {
+            for hostile in [&qcow2, &read_only, &clone] {
+                let refused = record.with_spec(spec(vec![hostile.clone()])).unwrap_err().to_string();
+                assert!(refused.contains("the format of a volume cannot change"), "{refused}");
+            }
+            record
+                .with_spec(spec(vec![raw.clone(), disk("other", DiskFormat::Qcow2)]))
+                .unwrap();
+        }
     }
 }

@@ -10,9 +10,10 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use plasmavmc_kvm::argv::{Placed, disk_node, image_nodes, top_node};
+use plasmavmc_kvm::argv::{Placed, disk_node, top_node};
 use plasmavmc_kvm::copies::{Copies, Replica, ReplicaKey, ReplicaName};
 use plasmavmc_kvm::image::QemuImg;
+use plasmavmc_kvm::image::VerifiedDisk;
 use plasmavmc_kvm::qmp::connect_for_urgent;
 use plasmavmc_storage::replica::{self, Opening, StorageDaemon};
 use plasmavmc_types::{Disk, DiskFormat, VmName, VmSpec, VmSpecFields};
@@ -81,7 +82,12 @@ impl Side {
         let mut command = Command::new("qemu-system-x86_64");
         command.args("-nodefaults -display none -machine none -S -mon chardev=copies,mode=control".split(' '));
         command.args(["-chardev", "socket,id=copies,path=copies.sock,server=on,wait=off"]);
-        for node in image_nodes(&disk, &Placed::default())?.into_iter().chain([top]) {
+        for node in VerifiedDisk::check(&disk, &Placed::default())
+            .await?
+            .block_nodes()?
+            .into_iter()
+            .chain([top])
+        {
             command.args(["-blockdev", &node.to_string()]);
         }
         let qemu = command

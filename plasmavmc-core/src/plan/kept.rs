@@ -34,6 +34,7 @@ impl Planning<'_> {
             vm_name: record.spec().name.clone(),
             at_ms: self.now_ms,
             options: flags.join(" "),
+            raw_volumes: record.raw_volumes(),
             host: host.filter(|_| !volumes.iter().all(is_shared)),
         })
     }
@@ -46,7 +47,12 @@ fn flag_for(id: VmId, record: &VmRecord, volume: &Volume) -> String {
     let mut disks = record.spec().disks.iter();
     // The size of a volume that the VM no longer used is not known here.
     let Some(disk) = disks.find(|disk: &&Disk| disk.own_volume().as_ref() == Some(volume)) else {
-        return format!("{flag},size=SIZE");
+        let format = if record.raw_volumes().contains(volume) {
+            ",format=raw"
+        } else {
+            ""
+        };
+        return format!("{flag},size=SIZE{format}");
     };
     flag = format!("{flag},size={}M", disk.size_mb);
     if disk.format == DiskFormat::Raw {

@@ -52,7 +52,7 @@ pub fn plug_disk(
 }
 
 /// The block nodes of a disk for another program of QEMU's; the last one, [`super::disk_node`], has its content.
-pub fn image_nodes(disk: &Disk, placed: &Placed) -> Result<Vec<Value>, Refused> {
+pub(crate) fn image_nodes(disk: &Disk, placed: &Placed) -> Result<Vec<Value>, Refused> {
     let nodes = disk_nodes(disk, &format!("disks[{}]", disk.name), placed)?;
     Ok(nodes.into_iter().map(super::option::Object::into_value).collect())
 }

@@ -168,13 +168,7 @@ fn judge_raw(layer: &Layer, path: &Path, seen: &Look) -> Result<(), Reason> {
 
 fn judge_qcow2(layer: &Layer, path: &Path, seen: &Look) -> Result<Qcow2Header, Reason> {
     let path_buf = || path.to_owned();
-    let header = match Qcow2Header::read(&seen.head) {
-        None => return Err(wrong_format(layer, path, seen)),
-        Some(header) => header.map_err(|problem| Reason::Corrupt {
-            path: path_buf(),
-            problem: problem.to_owned(),
-        })?,
-    };
+    let header = Qcow2Header::checked(path, &seen.head)?;
     if header.is_corrupt {
         let problem = "QEMU marked it so when it found that out".to_owned();
         return Err(Reason::Corrupt {
@@ -189,9 +183,6 @@ fn judge_qcow2(layer: &Layer, path: &Path, seen: &Look) -> Result<Qcow2Header, R
             expected,
             found,
         });
-    }
-    if header.has_external_data {
-        return Err(Reason::ExternalData { path: path_buf() });
     }
     Ok(header)
 }

@@ -3,11 +3,10 @@
 use std::path::Path;
 
 use plasmavmc_types::Disk;
-use serde_json::Value;
 
 use super::make::size_of;
-use super::{QemuImg, node};
-use crate::argv::{Medium, Placed};
+use super::{QemuImg, VerifiedDisk};
+use crate::argv::Placed;
 use crate::refused::Refused;
 
 /// A disk that `qemu-img` can read.
@@ -35,25 +34,11 @@ impl QemuImg {
             images,
             ..Placed::default()
         };
-        let node = described(field, disk, &checked)?;
+        let node = VerifiedDisk::check(disk, &checked).await?.qemu_img_name()?;
         Ok(Content { node, size_bytes })
     }
 
     pub fn program(&self) -> &Path {
         &self.program
     }
-}
-
-/// Names all layers and images of a disk, with their formats, for `qemu-img`.
-pub fn described(field: &str, disk: &Disk, placed: &Placed) -> Result<String, Refused> {
-    let mut described = Value::Null;
-    for image in disk.backing.iter().rev() {
-        let (path, medium) = placed.resolve(field, &image.location)?;
-        described = node(field, path, image.format, medium, described)?;
-    }
-    for sealed in placed.layers(&disk.location).iter().skip(1).rev() {
-        described = node(field, &sealed.path, disk.format, Medium::File, described)?;
-    }
-    let (path, medium) = placed.resolve(field, &disk.location)?;
-    Ok(format!("json:{}", node(field, path, disk.format, medium, described)?))
 }

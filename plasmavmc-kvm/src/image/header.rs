@@ -5,6 +5,10 @@
 
 use std::path::{Component, Path, PathBuf};
 
+use plasmavmc_types::DiskFormat;
+
+use crate::refused::{FormatName, Reason};
+
 /// How much of a file is read. QEMU writes the name of the backing file directly after the header.
 pub const HEADER_BYTES: usize = 64 << 10;
 
@@ -30,6 +34,25 @@ impl Qcow2Header {
     /// Parses the first bytes of a file; `None` if it is not a qcow2 image.
     pub fn read(bytes: &[u8]) -> Option<Result<Self, &'static str>> {
         bytes.starts_with(MAGIC).then(|| Self::read_fields(bytes))
+    }
+
+    /// Parses the first bytes of a file that QEMU is about to open as qcow2. Refuses an external data file: unlike a
+    /// backing file, no option keeps QEMU from opening it.
+    pub(super) fn checked(path: &Path, bytes: &[u8]) -> Result<Self, Reason> {
+        let path = path.to_owned();
+        match Self::read(bytes) {
+            Some(Ok(header)) if header.has_external_data => Err(Reason::ExternalData { path }),
+            Some(Ok(header)) => Ok(header),
+            Some(Err(problem)) => Err(Reason::Corrupt {
+                path,
+                problem: problem.to_owned(),
+            }),
+            None => Err(Reason::WrongFormat {
+                path,
+                expected: FormatName(DiskFormat::Qcow2),
+                found: guess_format(bytes).to_owned(),
+            }),
+        }
     }
 
     fn read_fields(bytes: &[u8]) -> Result<Self, &'static str> {

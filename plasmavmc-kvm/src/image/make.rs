@@ -215,28 +215,14 @@ pub(super) async fn size_of(field: &str, path: &Path, format: DiskFormat, writes
     let refuse = |reason| Refused::new(field, reason);
     let is_direct = false;
     let seen = look(path, Use { writes, is_direct }).await.map_err(refuse)?;
-    let medium = seen.medium;
-    let path = path.to_owned();
-    match (format, Qcow2Header::read(&seen.head)) {
-        (DiskFormat::Raw, _) => Ok(Sized {
-            bytes: seen.bytes,
-            medium,
-        }),
-        (DiskFormat::Qcow2, Some(Ok(header))) if header.has_external_data => Err(refuse(Reason::ExternalData { path })),
-        (DiskFormat::Qcow2, Some(Ok(header))) => Ok(Sized {
-            bytes: header.size_bytes,
-            medium,
-        }),
-        (DiskFormat::Qcow2, Some(Err(problem))) => {
-            let problem = problem.to_owned();
-            Err(refuse(Reason::Corrupt { path, problem }))
-        }
-        (DiskFormat::Qcow2, None) => {
-            let found = super::header::guess_format(&seen.head).to_owned();
-            let expected = FormatName(format);
-            Err(refuse(Reason::WrongFormat { path, expected, found }))
-        }
-    }
+    let bytes = match format {
+        DiskFormat::Raw => seen.bytes,
+        DiskFormat::Qcow2 => Qcow2Header::checked(path, &seen.head).map_err(refuse)?.size_bytes,
+    };
+    Ok(Sized {
+        bytes,
+        medium: seen.medium,
+    })
 }
 
 fn free_bytes(directory: &Path) -> io::Result<u64> {

@@ -13,6 +13,7 @@ pub mod header;
 pub mod layers;
 mod make;
 mod probe;
+mod verified;
 
 use std::path::{Path, PathBuf};
 
@@ -24,9 +25,10 @@ use crate::argv::Medium;
 use crate::program::{Limits, ProgramError, run};
 use crate::refused::{FormatName, Reason, Refused};
 
-pub use content::{Content, described};
+pub use content::Content;
 pub use firmware::{UefiVars, keep_uefi_vars};
 pub use make::{ImageError, protect};
+pub use verified::VerifiedDisk;
 
 /// The `qemu-img` program of this host.
 #[derive(Debug, Clone)]
@@ -122,12 +124,16 @@ pub fn size_for_people(image: &Path) -> std::io::Result<u64> {
 
 /// The header of a qcow2 image; `None`: the file is none.
 fn read_header(image: &Path) -> std::io::Result<Option<header::Qcow2Header>> {
+    let header = header::Qcow2Header::read(&read_head(image)?).transpose();
+    header.map_err(|problem| std::io::Error::new(std::io::ErrorKind::InvalidData, problem))
+}
+
+fn read_head(image: &Path) -> std::io::Result<Vec<u8>> {
     use std::io::Read;
     let mut head = Vec::new();
     let file = std::fs::File::open(image)?;
     file.take(header::HEADER_BYTES as u64).read_to_end(&mut head)?;
-    let header = header::Qcow2Header::read(&head).transpose();
-    header.map_err(|problem| std::io::Error::new(std::io::ErrorKind::InvalidData, problem))
+    Ok(head)
 }
 
 /// Refuses an image that a QEMU has open, or that is write-protected because disks are clones of it.

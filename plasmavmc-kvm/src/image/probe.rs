@@ -113,7 +113,7 @@ fn open(path: &Path, intended: Use) -> Result<File, Reason> {
     })
 }
 
-fn read_problem(path: &Path, error: &io::Error) -> Reason {
+pub(super) fn read_problem(path: &Path, error: &io::Error) -> Reason {
     let path: PathBuf = path.to_owned();
     match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => Reason::Missing { path },

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use plasmavmc_core::{opened, volumes};
 use plasmavmc_kvm::argv::Placed;
 use plasmavmc_kvm::refused::{Reason, Refused};
-use plasmavmc_types::{Disk, DiskLocation, VmId, VmSpec};
+use plasmavmc_types::{Disk, DiskFormat, DiskLocation, VmId, VmSpec};
 
 use super::prepare::{Provisioner, StartError};
 
@@ -28,8 +28,16 @@ impl Provisioner {
             volumes::kept_on(view, disk).is_some_and(|host| Some(host) != here)
         });
         let is_there = !is_elsewhere && tokio::fs::try_exists(&image.path).await.unwrap_or(true);
+        let was_raw = self.cache.read(|view| {
+            let kept = view.kept_disks.get(&from);
+            kept.is_some_and(|kept| kept.value.raw_volumes.contains(&volume))
+        });
         let (from, why) = match owner {
             Some(name) => (name, "that VM is not deleted, or something of it is left"),
+            None if was_raw && disk.format != DiskFormat::Raw => (
+                from.to_string(),
+                "it is raw, and the format of a volume cannot change: add format=raw",
+            ),
             None if is_there => return Ok(()),
             None => (
                 from.to_string(),

@@ -26,8 +26,7 @@ use plasmavmc_kvm::refused::{Reason, Refused};
 use plasmavmc_kvm::tap::TapError;
 use plasmavmc_net::NetError;
 use plasmavmc_types::{
-    AttemptId, CardName, Cdrom, Disk, DiskFormat, Firmware, Generation, Incarnation, Processor, ShortName, VmId,
-    VmSpec, Volume,
+    AttemptId, CardName, Cdrom, Disk, Firmware, Generation, Incarnation, Processor, ShortName, VmId, VmSpec, Volume,
 };
 
 use super::AgentConfig;
@@ -304,7 +303,7 @@ impl Provisioner {
     }
 
     /// The same for a QEMU that waits for the memory of a VM on another host. The disks are in use there, so they are
-    /// neither claimed, checked nor grown.
+    /// neither claimed nor grown, and only their headers are checked.
     pub async fn plan_incoming(&self, start: &Start, incoming: Incoming) -> Result<StartPlan, StartError> {
         let mut facts = self.facts(&start.spec).await?;
         facts.cpu_model.clone_from(&incoming.cpu_model);
@@ -316,7 +315,7 @@ impl Provisioner {
                 return Err(error);
             }
         }
-        for disk in start.spec.disks.iter().filter(|disk| disk.format == DiskFormat::Qcow2) {
+        for disk in &start.spec.disks {
             placed = with_layers(placed, disk).await?;
         }
         placed.uefi_vars = self.incoming_uefi_vars(start).await?;

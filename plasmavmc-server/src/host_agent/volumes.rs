@@ -7,8 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use plasmavmc_kvm::argv::{Medium, Placed};
-use plasmavmc_kvm::image::{ImageError, layers, protect};
-use plasmavmc_kvm::layers::on_disk;
+use plasmavmc_kvm::image::{ImageError, VerifiedDisk, protect};
 use plasmavmc_kvm::machine::MachineError;
 use plasmavmc_kvm::refused::{Reason, Refused};
 use plasmavmc_types::{Disk, DiskLocation, VmId, VmSpec, Volume};
@@ -170,21 +169,15 @@ pub async fn find_volumes(start: &Start, placed: &Placed) -> Result<(), StartErr
     Ok(())
 }
 
-/// Adds the layers of a disk that is in use on another host, and therefore cannot be checked.
+/// Adds the layers of a disk that is in use on another host. Only its headers can be checked.
 pub async fn with_layers(placed: Placed, disk: &Disk) -> Result<Placed, StartError> {
-    let Some(image) = placed.images.iter().find(|image| image.location == disk.location) else {
-        return Ok(placed);
-    };
-    let (path, volume) = (image.path.clone(), image.path.clone());
-    match on_disk(move || layers::read(&volume)).await {
-        Ok(layers) if disk.read_only && layers.len() == 1 => Ok(placed),
-        Ok(layers) => Ok(placed.with_files(&disk.location, &path, &layers)),
-        Err(source) => Err(StartError::Image(ImageError::Io {
-            what: "read",
-            path,
-            source,
-        })),
-    }
+    let verified = VerifiedDisk::check(disk, &placed).await;
+    let verified = verified.map_err(|refused| StartError::Refused(vec![refused]))?;
+    Ok(match verified.layers() {
+        [] => placed,
+        [_] if disk.read_only => placed,
+        layers @ [written, ..] => placed.with_files(&disk.location, &written.path, layers),
+    })
 }
 
 /// Write-protects the base images of disks, because they must not change any more.

@@ -10,13 +10,12 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use plasmavmc_kvm::argv::{Placed, disk_node, image_nodes};
+use plasmavmc_kvm::argv::{Placed, disk_node};
 use plasmavmc_kvm::copies::ReplicaName;
 use plasmavmc_kvm::guard_client::Lifeline;
-use plasmavmc_kvm::image::layers;
-use plasmavmc_kvm::layers::on_disk;
+use plasmavmc_kvm::image::{VerifiedDisk, layers};
 use plasmavmc_kvm::qmp::{self, ConnectError, Qmp};
-use plasmavmc_types::{Disk, DiskFormat};
+use plasmavmc_types::Disk;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -178,12 +177,7 @@ impl StorageDaemon {
         keys: Option<&Path>,
     ) -> Result<Child, ReplicaError> {
         let (path, _) = placed.resolve(&format!("disks[{}]", disk.name), &disk.location)?;
-        let mut placed = placed.clone();
-        if disk.format == DiskFormat::Qcow2 && placed.layers(&disk.location).is_empty() {
-            let volume = path.to_owned();
-            let found = on_disk(move || layers::read(&volume)).await;
-            placed = placed.with_files(&disk.location, path, &found.map_err(ReplicaError::io("read", path))?);
-        }
+        let nodes = VerifiedDisk::check(disk, placed).await?.block_nodes()?;
         // One that serves this server cannot be found by the next, and its locks would keep the VM from starting.
         let is_ours = keys.is_none();
         let mut command = confined(
@@ -199,7 +193,7 @@ impl StorageDaemon {
             command.args(["--chardev", "socket,id=monitor,fd=1,server=on,wait=off"]);
             command.args(["--monitor", "chardev=monitor"]);
         }
-        for mut node in image_nodes(disk, &placed)? {
+        for mut node in nodes {
             // QEMU sends the free space of a disk as zeros if the disk has a replica already.
             if node["node-name"] == disk_node(&disk.name) && node["discard"] == "unmap" && !disk.read_only {
                 node["detect-zeroes"] = "unmap".into();

@@ -29,7 +29,10 @@ fn io(volume: &Path, commands: &[&str]) {
 async fn files_and_qemu_agree_again_and_discarded_space_stays_free() {
     let directory = tempfile::tempdir().unwrap();
     let (volume, qemu_img) = (directory.path().join("disk"), QemuImg::find(None).await.unwrap());
-    let location = DiskLocation::File { path: volume.clone() };
+    let location = DiskLocation::Volume {
+        pool: "default".parse().unwrap(),
+        volume: "disk".parse().unwrap(),
+    };
     let disk = Disk {
         cache: DiskCache::Writeback,
         ..Disk::new("disk".parse().unwrap(), location.clone(), 64)

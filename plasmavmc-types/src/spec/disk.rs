@@ -270,6 +270,10 @@ impl Cdrom {
 }
 
 impl DiskLocation {
+    pub fn is_volume(&self) -> bool {
+        matches!(self, Self::Volume { .. })
+    }
+
     fn check(&self, field: &str, checks: &mut Checks) {
         if let DiskLocation::File { path } = self {
             let problem = refuse_path(path);
@@ -313,6 +317,10 @@ impl Volume {
     /// The name of the file with the UEFI variables of a VM. It is in a pool, and belongs to the VM like its volumes.
     pub fn uefi_vars_file(vm: VmId) -> String {
         format!("{UEFI_VARS}.{vm}")
+    }
+
+    pub fn is_at(&self, location: &DiskLocation) -> bool {
+        matches!(location, DiskLocation::Volume { pool, volume } if *pool == self.pool && *volume == self.volume)
     }
 
     /// Whether it holds UEFI variables, and is no disk.

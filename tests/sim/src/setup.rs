@@ -136,14 +136,8 @@ impl VmSetup {
     pub fn create(&self, number: u64, operation: u64, now_ms: u64) -> Option<Transaction> {
         let vmid = VmNumber::new(100 + u32::try_from(number).ok()?).ok()?;
         let record = VmRecord::from_parts(VmRecordParts {
-            id: ids::vm(number),
-            number: vmid,
-            spec: self.spec()?,
-            power: plasmavmc_types::PowerWanted::On,
-            generation: plasmavmc_types::Generation::FIRST,
-            deleted: false,
-            keeps_disks: false,
             created_at_ms: now_ms,
+            ..VmRecordParts::new(ids::vm(number), vmid, self.spec()?)
         });
         let operation = Operation {
             id: ids::operation(operation),

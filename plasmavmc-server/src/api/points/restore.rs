@@ -13,7 +13,7 @@ use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::{self, RestoreBackupRequest};
 use plasmavmc_storage::backup::{BackupError, Frame, Request, Saved, Worker};
 use plasmavmc_types::{
-    AgentHealth, AgentPolicy, BackupState, BootedBackup, Disk, DiskWork, Generation, HostId, LastBackup, ObservedState,
+    AgentHealth, AgentPolicy, BackupState, BootedBackup, Disk, DiskWork, HostId, LastBackup, ObservedState,
     OperationId, OperationKind, PowerWanted, ShortName, Task, VmId, VmName, VmNumber, VmRecord, VmRecordParts, VmSpec,
 };
 use tokio::time::timeout;
@@ -57,14 +57,9 @@ pub fn new_record(view: &ClusterView, id: VmId, spec: VmSpec, number: Option<VmN
     let number =
         restored::number_for(view, number).ok_or_else(|| ApiError::Internal("every vmid is taken".to_owned()))?;
     Ok(VmRecord::from_parts(VmRecordParts {
-        id,
-        number,
-        spec,
         power: PowerWanted::Off,
-        generation: Generation::FIRST,
-        deleted: false,
-        keeps_disks: false,
         created_at_ms: wall_ms(),
+        ..VmRecordParts::new(id, number, spec)
     })?)
 }
 

@@ -8,8 +8,8 @@ use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
 use plasmavmc_proto::convert::spec::spec_from_api;
 use plasmavmc_types::{
-    Generation, Nic, Operation, OperationId, OperationKind, OperationState, PowerWanted, Role, VmId, VmNumber,
-    VmRecord, VmRecordParts, VmSpec,
+    Nic, Operation, OperationId, OperationKind, OperationState, PowerWanted, Role, VmId, VmNumber, VmRecord,
+    VmRecordParts, VmSpec,
 };
 use prost::Message;
 use uuid::Uuid;
@@ -233,14 +233,9 @@ impl Wanted {
     fn write(&self, number: VmNumber, asked: &Asked) -> Result<Transaction, ApiError> {
         let now_ms = wall_ms();
         let record = VmRecord::from_parts(VmRecordParts {
-            id: self.vm,
-            number,
-            spec: self.spec.clone(),
             power: self.power,
-            generation: Generation::FIRST,
-            deleted: false,
-            keeps_disks: false,
             created_at_ms: now_ms,
+            ..VmRecordParts::new(self.vm, number, self.spec.clone())
         })?;
         let (state, step) = match self.power {
             PowerWanted::On => (OperationState::Pending, ""),

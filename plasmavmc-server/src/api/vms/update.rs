@@ -219,6 +219,8 @@ pub(super) fn merged(
     }
     let spec = spec_from_api(merged, |reference| view.find(reference), new_mac)?.ordered_as(old);
     let spec = with_password(&with_addresses(view, &spec, Some(id), 0)?, old)?;
+    // For `apply` and previews, which store no record.
+    record.value.with_spec(spec.clone())?;
     let asks_for_ha = old.ha != spec.ha
         || old.disks != spec.disks
         || old.nics != spec.nics
@@ -245,6 +247,7 @@ pub(super) fn refuse_other_content(view: &ClusterView, id: VmId, spec: &VmSpec) 
     let none = BTreeSet::new();
     let (old, made) = (record.value.spec(), made.unwrap_or(&none));
     refuse_shrunk(old, spec, made)?;
+    refuse_other_format(old, spec, made)?;
     refuse_other_image(old, spec, made)
 }
 
@@ -278,6 +281,20 @@ fn refuse_shrunk(old: &VmSpec, new: &VmSpec, made: &BTreeSet<Volume>) -> Result<
         }
     }
     Ok(())
+}
+
+fn refuse_other_format(old: &VmSpec, new: &VmSpec, made: &BTreeSet<Volume>) -> Result<(), ApiError> {
+    let is_changed = |disk: &Disk| {
+        let known = old.disks.iter().find(|known| known.location == disk.location);
+        made.iter().any(|volume| volume.is_at(&disk.location)) && known.is_some_and(|known| known.format != disk.format)
+    };
+    match new.disks.iter().position(is_changed) {
+        None => Ok(()),
+        Some(index) => Err(ApiError::Field {
+            field: format!("disks[{index}].format"),
+            problem: "differs from that of the existing volume, and the format of a volume cannot change".to_owned(),
+        }),
+    }
 }
 
 /// A disk that exists has the content of the image that it was made from. With another one, the VM would not start.

@@ -149,6 +149,7 @@ pub fn image() -> Image {
 
 pub fn kept_disks() -> KeptDisks {
     KeptDisks {
+        raw_volumes: std::collections::BTreeSet::new(),
         vm_name: VmName::new("old").unwrap(),
         at_ms: 17,
         options: "--disk pool=nfs,volume=root".to_owned(),
@@ -372,6 +373,7 @@ pub fn full_record() -> VmRecord {
         deleted: true,
         keeps_disks: false,
         created_at_ms: 1_700_000_000_000,
+        former_raw_volumes: std::collections::BTreeSet::new(),
     })
     .unwrap()
 }

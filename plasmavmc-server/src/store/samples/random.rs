@@ -245,6 +245,7 @@ prop_compose! {
             generation: Generation::from_raw(generation),
             deleted,
             keeps_disks: deleted && keeps_disks,
+            former_raw_volumes: std::collections::BTreeSet::new(),
             created_at_ms,
         })
         .unwrap()

@@ -12,6 +12,7 @@ mod exposed;
 mod failover;
 mod found_again;
 mod guests;
+mod hostile_disks;
 mod hung_storage;
 mod identity;
 mod images;

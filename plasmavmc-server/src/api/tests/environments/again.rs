@@ -164,6 +164,7 @@ async fn a_vm_that_waits_for_its_next_start_is_mentioned() {
 async fn a_new_vm_tells_how_to_get_the_disks_of_a_deleted_one_of_its_name() {
     let cluster = Played::of_hosts(1).await;
     let kept = KeptDisks {
+        raw_volumes: std::collections::BTreeSet::new(),
         vm_name: VmName::new("web").unwrap(),
         at_ms: 17,
         options: format!("--disk pool=default,volume=root,kept-from={NOBODY},size=8M"),

@@ -1,0 +1,86 @@
+//! The only way to describe a disk to `qemu-storage-daemon` or `qemu-img`: after the headers of all its files were checked.
+//!
+//! Guests, users and other hosts write these files, so a header is checked at every open, not once.
+
+use std::path::Path;
+
+use plasmavmc_types::{Disk, DiskFormat};
+use serde_json::Value;
+
+use super::header::Qcow2Header;
+use super::probe::{read_problem, within_deadline};
+use super::{layers, node, read_head};
+use crate::argv::{Layer, Medium, Placed, image_nodes};
+use crate::refused::{Reason, Refused};
+
+/// A disk in which no layer and no backing image can make QEMU open another file.
+#[derive(Debug, Clone)]
+pub struct VerifiedDisk {
+    disk: Disk,
+    placed: Placed,
+}
+
+impl VerifiedDisk {
+    /// Checks the headers, also of a disk that is in use. Finds the sealed layers, unless `placed` names them.
+    pub async fn check(disk: &Disk, placed: &Placed) -> Result<Self, Refused> {
+        let field = field_of(disk);
+        let refuse = |reason| Refused::new(field.as_str(), reason);
+        let (path, medium) = placed.resolve(&field, &disk.location)?;
+        let mut layers = placed.layers(&disk.location).to_vec();
+        let mut qcow2_files = Vec::new();
+        if disk.format == DiskFormat::Qcow2 {
+            if layers.is_empty() && medium == Medium::File && disk.location.is_volume() {
+                let volume = path.to_owned();
+                let found = within_deadline(path, move || layers::read(&volume)).await;
+                layers = found
+                    .map_err(refuse)?
+                    .map_err(|error| refuse(read_problem(path, &error)))?;
+            }
+            qcow2_files.push(path.to_owned());
+            qcow2_files.extend(layers.iter().skip(1).map(|layer| layer.path.clone()));
+        }
+        for image in disk.backing.iter().filter(|image| image.format == DiskFormat::Qcow2) {
+            qcow2_files.push(placed.resolve(&field, &image.location)?.0.to_owned());
+        }
+        let checked = within_deadline(path, move || qcow2_files.iter().try_for_each(|file| check_header(file)));
+        checked.await.flatten().map_err(refuse)?;
+        Ok(Self {
+            disk: disk.clone(),
+            placed: placed.with_files(&disk.location, path, &layers),
+        })
+    }
+
+    /// The file that the guest writes, then the sealed layers, newest first. Empty unless the disk is a qcow2 volume.
+    pub fn layers(&self) -> &[Layer] {
+        self.placed.layers(&self.disk.location)
+    }
+
+    /// The arguments of `--blockdev`. The last node, [`crate::argv::disk_node`], has the disk's content.
+    pub fn block_nodes(&self) -> Result<Vec<Value>, Refused> {
+        image_nodes(&self.disk, &self.placed)
+    }
+
+    /// The file name for `qemu-img`, which names all layers and images with their formats.
+    pub fn qemu_img_name(&self) -> Result<String, Refused> {
+        let (disk, field) = (&self.disk, field_of(&self.disk));
+        let mut below = Value::Null;
+        for image in disk.backing.iter().rev() {
+            let (path, medium) = self.placed.resolve(&field, &image.location)?;
+            below = node(&field, path, image.format, medium, below)?;
+        }
+        for sealed in self.layers().iter().skip(1).rev() {
+            below = node(&field, &sealed.path, disk.format, Medium::File, below)?;
+        }
+        let (path, medium) = self.placed.resolve(&field, &disk.location)?;
+        Ok(format!("json:{}", node(&field, path, disk.format, medium, below)?))
+    }
+}
+
+fn field_of(disk: &Disk) -> String {
+    format!("disks[{}]", disk.name)
+}
+
+fn check_header(file: &Path) -> Result<(), Reason> {
+    let head = read_head(file).map_err(|error| read_problem(file, &error))?;
+    Qcow2Header::checked(file, &head).map(drop)
+}
