@@ -7,7 +7,7 @@
 use std::fmt;
 use std::future::pending;
 use std::io;
-use std::net::{Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +22,7 @@ use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout;
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
+use tokio_util::sync::CancellationToken;
 use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Channel, Endpoint};
 
@@ -268,6 +269,36 @@ pub struct Remote {
     /// Whether the program trusts its peer even without a certificate. It finds that out once for each connection: a
     /// later connection may come from the same address and belong to somebody else.
     pub is_trusted: Arc<OnceCell<bool>>,
+    /// Whether it came through a Unix socket. Its addresses are those of the loopback interface then.
+    pub is_unix: bool,
+    /// On a port that accepts [`Accepts::Both`], the program sets this once the peer has shown a valid login.
+    pub authenticated: Authenticated,
+}
+
+/// Whether the peer of a connection has authenticated. Until then, the connection has tight limits and a deadline.
+#[derive(Debug, Clone, Default)]
+pub struct Authenticated(CancellationToken);
+
+impl Authenticated {
+    pub fn set(&self) {
+        self.0.cancel();
+    }
+
+    pub(crate) fn is_set(&self) -> bool {
+        self.0.is_cancelled()
+    }
+
+    pub(crate) async fn wait(&self) {
+        self.0.cancelled().await;
+    }
+}
+
+/// What limits for each client go by. Whoever has one address of an IPv6 /64 network has all of them.
+pub fn client_network(client: IpAddr) -> IpAddr {
+    match client.to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
+        address @ IpAddr::V4(_) => address,
+    }
 }
 
 /// An accepted connection.
@@ -278,13 +309,20 @@ pub(crate) enum Accepted {
 
 impl Accepts {
     /// Agrees on keys with the peer, if the connection is to be encrypted.
-    pub(crate) async fn secure(&self, stream: TcpStream, address: SocketAddr) -> io::Result<(Accepted, Remote)> {
+    pub(crate) async fn secure(
+        &self,
+        stream: TcpStream,
+        address: SocketAddr,
+        authenticated: Authenticated,
+    ) -> io::Result<(Accepted, Remote)> {
         let mut remote = Remote {
             address,
             local: stream.local_addr().ok(),
             is_encrypted: false,
             certificate: None,
             is_trusted: Arc::default(),
+            is_unix: false,
+            authenticated,
         };
         let tls = match self {
             Self::Plain => None,
@@ -306,6 +344,9 @@ impl Accepts {
         remote.is_encrypted = true;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         remote.certificate = chain.first().map(|certificate| certificate.clone().into_owned());
+        if remote.certificate.is_some() || matches!(self, Self::Tls(_)) {
+            remote.authenticated.set();
+        }
         Ok((Accepted::Tls(Box::new(stream), tls), remote))
     }
 

@@ -9,11 +9,11 @@ use std::task::{Context, Poll};
 use futures::{Stream, StreamExt, stream};
 use prost::Message;
 use tokio::io::copy_bidirectional;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::task::JoinHandle;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
-use tokio_stream::wrappers::TcpListenerStream;
+use tokio_stream::wrappers::{TcpListenerStream, UnixListenerStream};
 use tonic::body::Body;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::{Service, http};
@@ -92,9 +92,14 @@ impl Fake {
             .add_service(Users(Scripted(Arc::clone(&script))))
             .add_service(Guests(Scripted(Arc::clone(&script))))
             .add_service(Environments(Scripted(Arc::clone(&script))))
-            .add_service(Events(Scripted(script)))
-            .serve_with_incoming(TcpListenerStream::new(listener));
-        let tasks = vec![tokio::spawn(async move { server.await.unwrap() })];
+            .add_service(Events(Scripted(script)));
+        let local = UnixListener::bind(plasmavmc_types::local_socket_name(listener.local_addr().unwrap())).unwrap();
+        let on_socket = server.clone().serve_with_incoming(UnixListenerStream::new(local));
+        let on_port = server.serve_with_incoming(TcpListenerStream::new(listener));
+        let tasks = vec![
+            tokio::spawn(async move { on_socket.await.unwrap() }),
+            tokio::spawn(async move { on_port.await.unwrap() }),
+        ];
         Self { address, calls, tasks }
     }
 

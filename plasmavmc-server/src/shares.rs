@@ -2,9 +2,10 @@
 //! most half, so that something is left for the others.
 
 use std::collections::HashMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
+use chainfire::transport::client_network;
 use parking_lot::Mutex;
 
 /// A shared resource of limited size. Clones share it.
@@ -43,7 +44,7 @@ impl Stock {
     pub fn share(&self, client: Option<SocketAddr>) -> Share {
         Share {
             stock: self.clone(),
-            client: household(client.map_or(Ipv4Addr::UNSPECIFIED.into(), |client| client.ip())),
+            client: client_network(client.map_or(Ipv4Addr::UNSPECIFIED.into(), |client| client.ip())),
             amount: 0,
         }
     }
@@ -80,14 +81,6 @@ impl Drop for Share {
                 taken.by_client.remove(&self.client);
             }
         }
-    }
-}
-
-/// A client with one address of an IPv6 /64 network has all of them, so the network counts as one client.
-pub fn household(client: IpAddr) -> IpAddr {
-    match client.to_canonical() {
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
-        address @ IpAddr::V4(_) => address,
     }
 }
 

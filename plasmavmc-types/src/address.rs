@@ -76,6 +76,15 @@ impl fmt::Display for Address {
     }
 }
 
+/// The abstract Unix socket of the server that listens at this address. Like a port, it belongs to the network namespace,
+/// and anybody can take it while it is free. So both ends check who the other one is.
+pub fn local_socket_name(listen: core::net::SocketAddr) -> String {
+    match listen.ip().to_canonical() {
+        any if any.is_unspecified() => format!("\0plasmavmc/*:{}", listen.port()),
+        address => format!("\0plasmavmc/{address}:{}", listen.port()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

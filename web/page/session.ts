@@ -90,7 +90,7 @@ export async function begin() {
     localStorage.clear();
   }
   const refusal = code && (await patiently(() => logIn({ code })));
-  // On a host, root needs no login.
+  // Its refusal shows the login form.
   if (!code || refusal) await patiently(identify);
   obstacle.value = refusal && needsLogin.value ? explain(refusal) : '';
 }

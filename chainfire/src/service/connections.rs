@@ -8,7 +8,9 @@
 //! A client that opens connections and leaves them idle therefore cannot lock out others. HTTP/2 and TCP keepalives
 //! detect a peer that disappeared silently.
 //!
-//! What must never happen: a connection is closed because its active calls are quiet.
+//! Connections that have not authenticated have tighter limits: see [`super::strangers`].
+//!
+//! What must never happen: an authenticated connection is closed because its active calls are quiet.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -21,6 +23,9 @@ use http_body::{Frame, SizeHint};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+
+use super::strangers::MAX_CALLS;
+use crate::transport::Authenticated;
 
 /// How long a connection may be without a call.
 #[derive(Debug, Clone, Copy)]
@@ -49,12 +54,13 @@ pub struct Connection {
     usage: Mutex<Usage>,
     /// Cancelled when the connection must close: its slot is needed, or the whole port closes.
     pub close: CancellationToken,
+    pub authenticated: Authenticated,
 }
 
 #[derive(Debug)]
 struct Usage {
     calls: usize,
-    has_called: bool,
+    calls_begun: usize,
     /// When the last call ended, or when the connection was opened if there was none.
     idle_since: Instant,
 }
@@ -88,10 +94,11 @@ impl Connection {
         Self {
             usage: Mutex::new(Usage {
                 calls: 0,
-                has_called: false,
+                calls_begun: 0,
                 idle_since: Instant::now(),
             }),
             close: port_closes.child_token(),
+            authenticated: Authenticated::default(),
         }
     }
 
@@ -99,8 +106,12 @@ impl Connection {
     pub fn call(self: &Arc<Self>) -> Call {
         let mut usage = self.usage.lock();
         usage.calls += 1;
-        usage.has_called = true;
+        usage.calls_begun += 1;
         Call(Arc::clone(self))
+    }
+
+    pub fn calls_begun(&self) -> usize {
+        self.usage.lock().calls_begun
     }
 
     fn idle_since(&self) -> Option<Instant> {
@@ -114,7 +125,7 @@ impl Connection {
             let now = Instant::now();
             let until = {
                 let usage = self.usage.lock();
-                let allowed = if usage.has_called {
+                let allowed = if usage.calls_begun > 0 {
                     patience.next
                 } else {
                     patience.first
@@ -145,6 +156,10 @@ impl Drop for Call {
         let mut usage = self.0.usage.lock();
         usage.calls -= 1;
         usage.idle_since = Instant::now();
+        // Early enough for a client to change to a new connection before this one is no longer read.
+        if usage.calls_begun >= MAX_CALLS / 2 && !self.0.authenticated.is_set() {
+            self.0.close.cancel();
+        }
     }
 }
 

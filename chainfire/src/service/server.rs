@@ -5,7 +5,7 @@
 //! clients. So no heartbeat waits behind the calls of clients, not even on a new connection.
 
 use std::convert::Infallible;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +19,8 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::unix::UCred;
+use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
@@ -30,6 +31,7 @@ use tower::ServiceExt as _;
 
 use super::connections::{Connection, Connections, PATIENCE, Patience};
 use super::raft::RaftService;
+use super::strangers::{Budgeted, Strangers, Ticket};
 use super::{ClusterService, KvService};
 use crate::node::{Node, Phase};
 use crate::proto::cluster_server::ClusterServer;
@@ -186,6 +188,93 @@ pub async fn serve_connections(
     port.serve(listener, stop).await;
 }
 
+/// The same for a Unix socket. `is_trusted` authenticates the program that has connected.
+pub async fn serve_local_connections(
+    listener: UnixListener,
+    is_trusted: fn(UCred) -> bool,
+    app: axum::Router,
+    clients: usize,
+    stop: CancellationToken,
+) {
+    let (tasks, mut connections, mut strangers) = (TaskTracker::new(), Connections::new(clients), Strangers::new());
+    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+    while let Some((stream, _)) = accept(|| listener.accept(), &stop).await {
+        let is_trusted = stream.peer_cred().is_ok_and(is_trusted);
+        let ticket = if is_trusted {
+            None
+        } else {
+            strangers.enqueue(address.ip())
+        };
+        let Some(connection) = (is_trusted || ticket.is_some())
+            .then(|| connections.admit(&stop))
+            .flatten()
+        else {
+            continue;
+        };
+        let remote = Remote {
+            address,
+            local: Some(address),
+            is_encrypted: false,
+            certificate: None,
+            is_trusted: Arc::new(is_trusted.into()),
+            is_unix: true,
+            authenticated: connection.authenticated.clone(),
+        };
+        let app = app.clone();
+        tasks.spawn(async move {
+            serve_in_turn(ticket, &connection, || {
+                serve_stream(stream, remote, app, &connection, PATIENCE)
+            })
+            .await;
+        });
+    }
+    drain(tasks).await;
+}
+
+/// The next connection; `None` after `stop`.
+async fn accept<T, F: Future<Output = std::io::Result<T>>>(
+    next: impl Fn() -> F,
+    stop: &CancellationToken,
+) -> Option<T> {
+    loop {
+        match stop.run_until_cancelled(next()).await? {
+            Ok(accepted) => return Some(accepted),
+            Err(error) => {
+                // The process is probably out of file descriptors: wait until a connection ends.
+                tracing::warn!(%error, "a connection cannot be accepted");
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        }
+    }
+}
+
+async fn drain(tasks: TaskTracker) {
+    tasks.close();
+    if tokio::time::timeout(DRAIN_DEADLINE, tasks.wait()).await.is_err() {
+        tracing::warn!("some connections did not end in time");
+    }
+}
+
+/// A connection without a ticket needs no authentication.
+async fn serve_in_turn<F: Future<Output = Result<(), ConnectionError>>>(
+    ticket: Option<Ticket>,
+    connection: &Connection,
+    serve: impl FnOnce() -> F,
+) {
+    let serve = || async {
+        if let Err(error) = serve().await {
+            tracing::debug!(error, "a connection ended");
+        }
+    };
+    match ticket {
+        Some(ticket) => ticket.serve(connection, serve).await,
+        None => {
+            connection.authenticated.set();
+            Box::pin(serve()).await;
+        }
+    }
+}
+
 /// How the connections of a listener are served.
 #[derive(Clone)]
 pub(super) struct Port {
@@ -207,19 +296,14 @@ impl Port {
             app: over_limit(self.clients),
             ..self.clone()
         };
-        loop {
-            let accepted = tokio::select! {
-                () = stop.cancelled() => break,
-                accepted = listener.accept() => accepted,
-            };
-            let (stream, peer) = match accepted {
-                Ok(accepted) => accepted,
-                Err(error) => {
-                    // The process is probably out of file descriptors: wait until a connection ends.
-                    tracing::warn!(%error, "a connection cannot be accepted");
-                    tokio::time::sleep(Duration::from_millis(50)).await;
-                    continue;
-                }
+        let mut strangers = Strangers::new();
+        while let Some((stream, peer)) = accept(|| listener.accept(), &stop).await {
+            let ticket = match self.accepts {
+                Accepts::Plain => None,
+                Accepts::Tls(_) | Accepts::Both(_) => match strangers.enqueue(peer.ip()) {
+                    None => continue,
+                    ticket => ticket,
+                },
             };
             let admitted = connections.admit(&stop);
             let (port, longest) = match admitted {
@@ -228,16 +312,11 @@ impl Port {
             };
             let connection = admitted.unwrap_or_else(|| Arc::new(Connection::new(&stop)));
             tasks.spawn(async move {
-                let serving = port.serve_on_its_threads(stream, peer, connection);
-                if let Ok(Err(error)) = tokio::time::timeout(longest, serving).await {
-                    tracing::debug!(error, "a connection ended");
-                }
+                let serve = || port.serve_on_its_threads(stream, peer, Arc::clone(&connection));
+                let _ = tokio::time::timeout(longest, serve_in_turn(ticket, &connection, serve)).await;
             });
         }
-        tasks.close();
-        if tokio::time::timeout(DRAIN_DEADLINE, tasks.wait()).await.is_err() {
-            tracing::warn!("some connections did not end in time");
-        }
+        drain(tasks).await;
     }
 
     async fn serve_on_its_threads(
@@ -280,7 +359,7 @@ impl Port {
         // A peer that sends nothing must not keep a slot that is needed, nor delay a stop.
         let (stream, remote) = tokio::select! {
             biased;
-            secured = accepts.secure(stream, peer) => secured?,
+            secured = accepts.secure(stream, peer, connection.authenticated.clone()) => secured?,
             () = connection.close.cancelled() => return Ok(()),
         };
         match stream {
@@ -322,7 +401,7 @@ async fn serve_stream(
         .max_concurrent_streams(CALLS_PER_CONNECTION)
         .keep_alive_interval(Some(Duration::from_secs(10)))
         .keep_alive_timeout(Duration::from_secs(10));
-    let serving = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
+    let serving = builder.serve_connection_with_upgrades(TokioIo::new(Budgeted::new(stream, connection)), service);
     tokio::pin!(serving);
     tokio::select! {
         ended = &mut serving => return ended,

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::client::{Server, connect_securely};
+use crate::client::Server;
 
 const WITHIN: Duration = Duration::from_secs(5);
 const MAX_BYTES: u64 = 16 * 1024 * 1024;
@@ -23,13 +22,7 @@ async fn get(server: &Server) -> std::io::Result<String> {
     // With HTTP/1.0 the server closes the connection after the response and does not send it in chunks.
     let caller = access.header();
     let request = format!("GET /metrics HTTP/1.0\r\nHost: {address}\r\n{caller}Connection: close\r\n\r\n");
-    match access.tls_for_http_1() {
-        None => exchange(TcpStream::connect(address).await?, &request).await,
-        Some(tls) => exchange(connect_securely(address, tls).await?, &request).await,
-    }
-}
-
-async fn exchange(mut stream: impl AsyncRead + AsyncWrite + Unpin, request: &str) -> std::io::Result<String> {
+    let mut stream = access.connect_for_http_1(address).await?;
     stream.write_all(request.as_bytes()).await?;
     let mut answer = Vec::new();
     stream.take(MAX_BYTES).read_to_end(&mut answer).await?;

@@ -2,20 +2,23 @@
 //!
 //! ```text
 //!   a server of a login      TLS with servers of that cluster only; the user's secret
-//!   this machine             no encryption; the server asks the kernel who calls
+//!   this machine             its Unix socket; both ends ask the kernel who the other one is
 //!   another machine          TLS with a certificate of this host, for those who can read its keys
 //! ```
 //! Must never: send a secret before the certificate of the server has shown that it belongs to the cluster.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
+use futures::TryFutureExt;
 use hyper_util::rt::TokioIo;
 use plasmavmc_identity::{Authority, IdentityError, Invitation, connects_to};
-use plasmavmc_types::HostId;
-use tokio::net::TcpStream;
+use plasmavmc_types::{HostId, local_socket_name};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpStream, UnixStream, lookup_host};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::ServerName;
@@ -32,8 +35,57 @@ use crate::loopback::is_loopback;
 /// By default a connection is not encrypted, and does not say who calls.
 #[derive(Debug, Clone, Default)]
 pub struct Access {
-    tls: Option<Arc<ClientConfig>>,
+    transport: Transport,
     bearer: Bearer,
+}
+
+#[derive(Debug, Clone, Default)]
+enum Transport {
+    #[default]
+    Plain,
+    Tls(Arc<ClientConfig>),
+    /// The server has to run as root, as the caller, or as this user, who owns the state of this host.
+    Local {
+        owner: Option<u32>,
+    },
+}
+
+/// A connection of any kind.
+pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+
+impl Transport {
+    async fn open(self, address: String) -> io::Result<Box<dyn Stream>> {
+        Ok(match self {
+            Self::Plain => Box::new(TcpStream::connect(address).await?),
+            Self::Tls(tls) => Box::new(connect_securely(&address, tls).await?),
+            Self::Local { owner } => Box::new(connect_locally(&address, owner).await?),
+        })
+    }
+}
+
+/// Any user can listen while the server is away, and must not get to answer in its place.
+async fn connect_locally(address: &str, owner: Option<u32>) -> io::Result<UnixStream> {
+    let exact: Vec<SocketAddr> = lookup_host(address).await?.collect();
+    let any = exact
+        .first()
+        .map(|first| SocketAddr::from((Ipv4Addr::UNSPECIFIED, first.port())));
+    let mut failure = io::Error::from(rustix::io::Errno::CONNREFUSED);
+    for listen in exact.into_iter().chain(any) {
+        let Ok(stream) = UnixStream::connect(local_socket_name(listen)).await else {
+            continue;
+        };
+        let user = stream.peer_cred()?.uid();
+        if user == 0 || user == rustix::process::geteuid().as_raw() || Some(user) == owner {
+            return Ok(stream);
+        }
+        failure = io::Error::other(format!(
+            "the program that listens there belongs to uid {user}, and is not trusted; if it is a server, run this \
+             command as that user, or log in"
+        ));
+    }
+    Err(failure)
 }
 
 /// Adds the secret of a user to each call.
@@ -56,7 +108,11 @@ pub fn access_to(address: &str, logins: &[Invitation], authority: &Path) -> Resu
         return Access::of_login(login).map(Some);
     }
     if address.rsplit_once(':').is_some_and(|(host, _)| is_this_machine(host)) {
-        return Ok(Some(Access::default()));
+        let owner = authority.metadata().ok().map(|keys| keys.uid());
+        return Ok(Some(Access {
+            transport: Transport::Local { owner },
+            bearer: Bearer::default(),
+        }));
     }
     if let Some(access) = Access::of_host(authority)? {
         return Ok(Some(access));
@@ -91,7 +147,7 @@ impl Access {
         let mut secret = secret.map_err(|_| Failure::Usage("the invitation is damaged; copy it again".to_owned()))?;
         secret.set_sensitive(true);
         Ok(Self {
-            tls: Some(tls),
+            transport: Transport::Tls(tls),
             bearer: Bearer(Some(secret)),
         })
     }
@@ -108,7 +164,7 @@ impl Access {
         };
         let tls = authority.host_tls(id_of_host(directory), &[]).map_err(cannot_encrypt)?;
         Ok(Some(Self {
-            tls: Some(tls.connects),
+            transport: Transport::Tls(tls.connects),
             bearer: Bearer::default(),
         }))
     }
@@ -118,22 +174,18 @@ impl Access {
     }
 
     pub(super) async fn connect(&self, endpoint: &Endpoint, address: &str) -> Result<Channel, transport::Error> {
-        let Some(tls) = &self.tls else {
-            return endpoint.connect().await;
-        };
-        let (address, tls) = (address.to_owned(), Arc::clone(tls));
-        let connector = tower::service_fn(move |_: Uri| {
-            let (address, tls) = (address.clone(), Arc::clone(&tls));
-            async move { connect_securely(&address, tls).await.map(TokioIo::new) }
-        });
+        let (address, transport) = (address.to_owned(), self.transport.clone());
+        let connector = tower::service_fn(move |_: Uri| transport.clone().open(address.clone()).map_ok(TokioIo::new));
         endpoint.connect_with_connector(connector).await
     }
 
-    /// For a request without gRPC. `None`: the connection is not encrypted.
-    pub fn tls_for_http_1(&self) -> Option<Arc<ClientConfig>> {
-        let mut tls = ClientConfig::clone(self.tls.as_deref()?);
-        tls.alpn_protocols = vec![b"http/1.1".to_vec()];
-        Some(Arc::new(tls))
+    /// For a request without gRPC.
+    pub async fn connect_for_http_1(&self, address: &str) -> io::Result<Box<dyn Stream>> {
+        let mut transport = self.transport.clone();
+        if let Transport::Tls(tls) = &mut transport {
+            Arc::make_mut(tls).alpn_protocols = vec![b"http/1.1".to_vec()];
+        }
+        transport.open(address.to_owned()).await
     }
 
     /// The line of such a request that says who calls, or nothing.
@@ -158,7 +210,7 @@ fn id_of_host(keys: &Path) -> HostId {
 }
 
 /// Opens an encrypted connection to HOST:PORT.
-pub async fn connect_securely(address: &str, tls: Arc<ClientConfig>) -> io::Result<TlsStream<TcpStream>> {
+async fn connect_securely(address: &str, tls: Arc<ClientConfig>) -> io::Result<TlsStream<TcpStream>> {
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     // The authority decides whether it is the right server. Names and addresses may change.

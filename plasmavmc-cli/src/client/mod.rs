@@ -19,7 +19,7 @@ use tonic::{Code, Status, Streaming};
 
 use crate::failure::{Answer, Failure, Tried, Why};
 
-pub use access::{Access, access_to, connect_securely};
+pub use access::{Access, access_to};
 pub use calls::{Ask, Follow, LARGEST_ANSWER};
 pub use server::{Channel, Server, parse_server};
 

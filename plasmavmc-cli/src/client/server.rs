@@ -102,7 +102,6 @@ pub fn parse_server(text: &str) -> Result<Server, String> {
     }
     let endpoint = Endpoint::from_shared(format!("http://{text}")).map_err(|_| wrong("is no address"))?;
     let endpoint = endpoint
-        .tcp_nodelay(true)
         .http2_keep_alive_interval(KEEP_ALIVE_EVERY)
         .keep_alive_timeout(KEEP_ALIVE_EVERY)
         .keep_alive_while_idle(true);

@@ -127,7 +127,7 @@ pub enum ApiError {
     NotEncrypted,
     #[error(
         "you are not logged in. On a host, use sudo, or join the group plasmavmc ('sudo adduser NAME plasmavmc'). \
-         Elsewhere, use 'plasmavmc login' with the line that 'plasmavmc user add' prints on a host"
+         Elsewhere, in a container, or with plain HTTP, use 'plasmavmc login' with the line that 'plasmavmc user add' prints on a host"
     )]
     NotLoggedIn,
     #[error(

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use argon2::{Argon2, PasswordHasher, PasswordVerifier};
-use chainfire::transport::Remote;
+use chainfire::transport::{Remote, client_network};
 use parking_lot::Mutex;
 use plasmavmc_core::logins::{self, BROWSER_MS, LINK_MS};
 use plasmavmc_core::view::ClusterView;
@@ -26,7 +26,6 @@ use super::Member;
 use super::caller::{Browser, Identity};
 use super::error::{ApiError, BrowserError};
 use crate::clock::wall_ms;
-use crate::shares::household;
 use crate::store::{Entry, Key, Login, LoginKind, LoginOwner, TheCluster, Transaction, User};
 
 const PASSWORD_LETTERS: std::ops::RangeInclusive<usize> = 8..=256;
@@ -96,7 +95,7 @@ impl Passwords {
 }
 
 fn address_of<T>(request: &Request<T>) -> IpAddr {
-    household(
+    client_network(
         request
             .remote_addr()
             .map_or(Ipv4Addr::UNSPECIFIED.into(), |from| from.ip()),

@@ -4,13 +4,13 @@
 //!   a certificate of the cluster               a host, admin
 //!   authorization: Bearer NAME.SECRET          a user, with its role
 //!   authorization: Browser KEY, and a cookie   whoever has logged in there, see `browser`
-//!   a socket of this machine, see `socket`     root, admin
+//!   a program of this machine, see `socket`    root, admin
 //! ```
 //! Must never: read a secret or a request that came from another machine without encryption; go on to the next line of
 //! the table when a secret is wrong; serve a method that has no line in the table below to anybody but admins.
 
 pub mod browser;
-mod socket;
+pub mod socket;
 
 use std::future::pending;
 use std::pin::Pin;
@@ -21,6 +21,7 @@ use axum::body::{Body, Bytes, HttpBody};
 use chainfire::transport::Remote;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use http::header::{CONTENT_TYPE, ORIGIN, TE};
 use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
 use plasmavmc_core::scope::Scope;
@@ -39,7 +40,7 @@ use crate::store::User;
 const KNOWN_WITHIN: Duration = Duration::from_millis(500);
 
 /// A proxy that runs as root on a host must not make root of its visitors.
-pub const OF_PROXIES: [&str; 5] = ["forwarded", "x-forwarded-for", "x-forwarded-host", "x-real-ip", "via"];
+const OF_PROXIES: [&str; 5] = ["forwarded", "x-forwarded-for", "x-forwarded-host", "x-real-ip", "via"];
 
 /// What a method needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -197,7 +198,8 @@ const TABLE: &[(&str, Needs, &[&str])] = &[
     ),
     // The store also contains hashes of passwords.
     ("chainfire.Kv", ADMIN, &["Get", "Range", "Watch"]),
-    ("grpc.health.v1.Health", NOTHING, &["Check", "Watch"]),
+    ("grpc.health.v1.Health", NOTHING, &["Check"]),
+    ("grpc.health.v1.Health", VIEWER, &["Watch"]),
     ("grpc.reflection.v1.ServerReflection", VIEWER, &["ServerReflectionInfo"]),
     (
         "grpc.reflection.v1alpha.ServerReflection",
@@ -229,6 +231,7 @@ pub async fn admit(
         return Ok(None);
     };
     let identity = identify(membership, &remote, headers).await?;
+    remote.authenticated.set();
     permit(&identity, needed)?;
     Ok(Some(identity))
 }
@@ -278,7 +281,9 @@ async fn identify(membership: &MembershipWatch, remote: &Remote, headers: &Heade
         });
     }
     let is_proxied = OF_PROXIES.iter().any(|name| headers.contains_key(*name));
-    if !remote.is_encrypted && !is_proxied && socket::is_trusted(remote).await {
+    // A web page that was rebound to this machine must not get the rights of whoever runs the browser.
+    let is_program = remote.is_unix || is_native_grpc(headers);
+    if !remote.is_encrypted && !is_proxied && is_program && socket::is_trusted(remote).await {
         let name = member_of(membership).map(|place| {
             let backend = &place.backend;
             backend.cache.read(|view| view.host_name(backend.host))
@@ -286,6 +291,12 @@ async fn identify(membership: &MembershipWatch, remote: &Remote, headers: &Heade
         return Ok(admin(format!("root on {}", name.as_deref().unwrap_or("this host"))));
     }
     Err(ApiError::NotLoggedIn)
+}
+
+/// No browser lets a page set the header `te`, and every gRPC library does.
+fn is_native_grpc(headers: &HeaderMap) -> bool {
+    let is_grpc = |kind: &HeaderValue| kind == "application/grpc" || kind.as_bytes().starts_with(b"application/grpc+");
+    headers.get(CONTENT_TYPE).is_some_and(is_grpc) && headers.contains_key(TE) && !headers.contains_key(ORIGIN)
 }
 
 /// Whether the connection comes from this machine. The kernel drops packets from outside that have such a source.

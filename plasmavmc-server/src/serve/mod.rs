@@ -30,12 +30,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chainfire::node::Phase;
-use chainfire::service::serve_connections;
-use chainfire::transport::{self, BindError};
+use chainfire::service::{serve_connections, serve_local_connections};
+use chainfire::transport::{self, Accepts, BindError};
 use plasmavmc_kvm::guard_client::GuardClient;
 use plasmavmc_kvm::machine::Host;
 use plasmavmc_kvm::qemu::Qemu;
 use plasmavmc_kvm::refused::Refused;
+use plasmavmc_types::local_socket_name;
+use tokio::net::{TcpListener, UnixListener};
 use tokio_util::sync::CancellationToken;
 
 pub use ground::{GroundError, prepare as claim_directory};
@@ -66,6 +68,8 @@ pub enum ServeError {
     NoGuard(PathBuf),
     #[error(transparent)]
     Bind(#[from] BindError),
+    #[error("cannot listen on the Unix socket for local clients; 'ss -lxp | grep @plasmavmc/' shows who has it")]
+    LocalSocket(#[source] std::io::Error),
     #[error("threads cannot be started")]
     Threads(#[source] std::io::Error),
     #[error("the reflection service cannot be built")]
@@ -117,13 +121,13 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeErr
         store_metrics,
         stop: streams.clone(),
     };
-    let clients = task::spawn(serve_connections(
+    let clients = serve_clients(
         listener.into_inner(),
         enrolment.accepts(),
         port.router()?,
-        CLIENTS,
         streams.clone(),
-    ));
+    );
+    let clients = task::spawn(clients.map_err(ServeError::LocalSocket)?);
     let outcome = tokio::select! {
         () = stop.cancelled() => Ok(()),
         ended = live(&enrolment, beginning) => ended,
@@ -139,6 +143,23 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeErr
     }
     raft.shutdown_background();
     outcome
+}
+
+/// Serves the client port, and its Unix socket for the programs of this machine.
+fn serve_clients(
+    listener: TcpListener,
+    accepts: Accepts,
+    router: axum::Router,
+    stop: CancellationToken,
+) -> std::io::Result<impl Future<Output = ()>> {
+    let local = UnixListener::bind(local_socket_name(listener.local_addr()?))?;
+    let is_trusted = access::socket::is_trusted_peer;
+    Ok(async move {
+        tokio::join!(
+            serve_local_connections(local, is_trusted, router.clone(), CLIENTS, stop.clone()),
+            serve_connections(listener, accepts, router, CLIENTS, stop),
+        );
+    })
 }
 
 /// Begins as configured, then returns only when the store stops by itself.

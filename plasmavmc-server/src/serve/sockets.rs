@@ -17,7 +17,7 @@ use bytes::Bytes;
 use chainfire::transport::Remote;
 use futures::stream::{self, BoxStream};
 use futures::{SinkExt, Stream, StreamExt, TryStreamExt};
-use http::header::{AUTHORIZATION, ORIGIN};
+use http::header::{AUTHORIZATION, COOKIE};
 use http::{Extensions, HeaderMap, HeaderValue, StatusCode};
 use plasmavmc_proto::api::vm_service_client::VmServiceClient;
 use plasmavmc_proto::api::{ConnectRequest, ConsoleInput, connect_request};
@@ -28,9 +28,7 @@ use tonic::Status;
 use tonic::metadata::MetadataMap;
 use tonic::transport::server::TcpConnectInfo;
 
-use super::access::OF_PROXIES;
 use super::access::browser::SCHEME;
-use super::names::called;
 
 pub const PATH: &str = "/consoles/{kind}/{vm}";
 const PROTOCOL: &str = "plasmavmc";
@@ -58,16 +56,12 @@ pub async fn open(
         .requested_protocols()
         .filter_map(|protocol| protocol.to_str().ok());
     let key = offered.filter_map(|protocol| protocol.strip_prefix(KEY)).next();
-    match key.and_then(|key| HeaderValue::from_str(&format!("{SCHEME}{key}")).ok()) {
-        Some(key) => drop(headers.insert(AUTHORIZATION, key)),
-        // Root needs no login on a host, and any page may open a WebSocket, also one on another port of this host.
-        None if is_of_own_page(&request) => {}
-        None => return (StatusCode::FORBIDDEN, "only the page of this server opens consoles\n").into_response(),
-    }
-    for name in OF_PROXIES.into_iter().chain(["cookie"]) {
-        for value in request.headers().get_all(name) {
-            headers.append(name, value.clone());
-        }
+    let Some(key) = key.and_then(|key| HeaderValue::from_str(&format!("{SCHEME}{key}")).ok()) else {
+        return (StatusCode::FORBIDDEN, "log in to open a console\n").into_response();
+    };
+    headers.insert(AUTHORIZATION, key);
+    for cookie in request.headers().get_all(COOKIE) {
+        headers.append(COOKIE, cookie.clone());
     }
     let mut caller = Extensions::new();
     if let (Some(remote), Some(peer)) = (
@@ -92,12 +86,6 @@ pub async fn open(
         let output = stream::once(call(api, is_screen, vm, request)).try_flatten();
         relay(socket, typed, output.boxed())
     })
-}
-
-fn is_of_own_page(request: &Request) -> bool {
-    let origin = request.headers().get(ORIGIN).and_then(|origin| origin.to_str().ok());
-    let site = origin.and_then(|origin| Some(origin.split_once("://")?.1));
-    site.is_some() && site == called(request).as_deref()
 }
 
 type Output = BoxStream<'static, Result<Vec<u8>, Status>>;

@@ -4,8 +4,8 @@ use chainfire::client::{Client, ClientOptions};
 use chainfire::kv::{Kv as _, Op, RangeQuery, Txn};
 use plasmavmc_proto::api::ListVmsRequest;
 use plasmavmc_proto::api::vm_service_client::VmServiceClient;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::{TcpStream, UnixStream};
 use tonic::transport::Endpoint;
 use tonic::{Code, Status};
 
@@ -57,7 +57,7 @@ impl Port {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let (accepts, router) = (enrolment.accepts(), port.router().unwrap());
-        tokio::spawn(serve_connections(listener, accepts, router, 100, stop.clone()));
+        tokio::spawn(serve_clients(listener, accepts, router, stop.clone()).unwrap());
         Self {
             address,
             enrolment,
@@ -71,14 +71,20 @@ impl Port {
         self.enrolment.stop().await;
     }
 
-    /// Sends a request as a browser does: HTTP/1, with these headers.
+    /// Sends a request with HTTP/1 and these headers, through the Unix socket.
     async fn ask(&self, request: &str, headers: &str) -> String {
-        let mut stream = TcpStream::connect(&self.address).await.unwrap();
-        let head = format!("{request} HTTP/1.1\r\nconnection: close\r\n{headers}\r\n");
-        stream.write_all(head.as_bytes()).await.unwrap();
-        stream.write_all(&[0; 5]).await.unwrap();
+        let socket = local_socket_name(self.address.parse().unwrap());
+        Self::exchange(UnixStream::connect(socket).await.unwrap(), request, headers).await
+    }
+
+    async fn exchange(mut stream: impl AsyncRead + AsyncWrite + Unpin, request: &str, headers: &str) -> String {
+        // In one piece: the server may answer the head and close, and a later write would fail.
+        let whole = format!("{request} HTTP/1.1\r\nconnection: close\r\n{headers}\r\n\0\0\0\0\0");
+        stream.write_all(whole.as_bytes()).await.unwrap();
         let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await.unwrap();
+        // If the server has not read the body, a reset follows its answer.
+        let read = stream.read_to_end(&mut answer).await;
+        assert!(!answer.is_empty(), "{read:?}");
         String::from_utf8_lossy(&answer).into_owned()
     }
 
@@ -135,26 +141,23 @@ async fn a_web_page_that_lets_its_name_lead_here_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn neither_a_proxy_nor_a_page_on_another_port_passes_for_root() {
+async fn neither_a_proxy_nor_a_browser_passes_for_root() {
     let port = Port::of_a_new_cluster().await;
     let proxied = port
         .ask("GET /metrics", "host: localhost\r\nx-forwarded-for: 10.0.0.9\r\n")
         .await;
     assert!(proxied.starts_with("HTTP/1.1 401 "), "{proxied}");
-    for (origin, opens) in [
-        ("localhost:50051", true),
-        ("localhost:8080", false),
-        ("127.0.0.1:8080", false),
+    let call = "POST /plasmavmc.UserService/WhoAmI";
+    let socket = "connection: upgrade\r\nupgrade: websocket\r\nsec-websocket-version: 13\r\nsec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==";
+    for (request, headers, refusal) in [
+        (call, "content-type: application/grpc-web+proto", "grpc-status: 16"),
+        (call, "content-type: application/grpc", "grpc-status: 16"),
+        ("GET /metrics", "accept: */*", "HTTP/1.1 401 "),
+        ("GET /consoles/serial/web", socket, "HTTP/1.1 4"),
     ] {
-        let mut stream = TcpStream::connect(&port.address).await.unwrap();
-        let request = format!(
-            "GET /consoles/serial/web HTTP/1.1\r\nhost: localhost:50051\r\norigin: http://{origin}\r\nconnection: upgrade\r\n\
-             upgrade: websocket\r\nsec-websocket-version: 13\r\nsec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
-        );
-        stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = [0; 12];
-        stream.read_exact(&mut answer).await.unwrap();
-        assert_eq!(answer.ends_with(b"101"), opens, "{origin}");
+        let headers = format!("host: evil.local\r\ncontent-length: 5\r\n{headers}\r\n");
+        let answer = Port::exchange(TcpStream::connect(&port.address).await.unwrap(), request, &headers).await;
+        assert!(answer.contains(refusal), "{request}: {answer}");
     }
     port.ends().await;
 }

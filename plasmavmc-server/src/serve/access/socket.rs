@@ -1,24 +1,31 @@
 //! Whose program is at the other end of a connection from this machine.
 //!
-//! Root, the user that this server runs as, and the members of a group need no login. A QEMU never counts as one of
-//! them: with a network card of the kind `user`, its guest can connect to this port, and the socket belongs to the QEMU.
-//! The same is true of programs that do this for containers, and for VMs of others.
+//! These need no login: the members of a group, the user that this server runs as, and root with at least the server's
+//! capabilities. So root in a container that shares the host's network does need one.
+//!
+//! The kernel names the peer of the Unix socket. For TCP, it has to be found in /proc, and may only pass on the bytes of
+//! somebody else: a QEMU with a network card of the kind `user`, the same for containers, or a port forwarder.
 //!
 //! Must never: trust a socket that no program has open any more. The kernel shows those as if they were root's, and a
 //! guest could send a call and hang up.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use chainfire::transport::Remote;
+use tokio::net::unix::UCred;
 
 /// Its members control the cluster from this machine without a login.
 const GROUP: &str = "plasmavmc";
 /// Words in the names of programs that connect for guests and containers.
 const FOR_GUESTS: [&str; 4] = ["qemu", "passt", "pasta", "slirp"];
+
+/// An IPv6 socket can have an IPv4 connection, whichever kind the other end is.
+const TCP_TABLES: [&str; 2] = ["/proc/self/net/tcp", "/proc/self/net/tcp6"];
 
 /// An open socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,29 +44,87 @@ pub async fn is_trusted(remote: &Remote) -> bool {
     *remote.is_trusted.get_or_init(first).await
 }
 
+/// For the Unix socket. A process in a pid namespace above the server's has no number here.
+pub fn is_trusted_peer(peer: UCred) -> bool {
+    let process = PathBuf::from(format!("/proc/{}", peer.pid().unwrap_or(0)));
+    is_trusted_user(peer.uid()) && (peer.uid() != 0 || has_our_capabilities(&process))
+}
+
 fn look(client: SocketAddr, server: SocketAddr) -> bool {
-    let Some(socket) = find(client, server) else {
+    let Some(socket) = find(client, server).filter(|socket| is_trusted_user(socket.user)) else {
         return false;
     };
-    let own = rustix::process::geteuid().as_raw();
-    let text = |path| fs::read_to_string(path).unwrap_or_default();
-    let is_member = || is_in_group(socket.user, &text("/etc/passwd"), &text("/etc/group"));
-    (socket.user == 0 || socket.user == own || is_member())
-        && !is_for_guest(socket)
+    let Ok(processes) = fs::read_dir("/proc") else {
+        return false;
+    };
+    let is_process = |entry: &fs::DirEntry| entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_digit);
+    let processes = processes.flatten().filter(is_process).map(|process| process.path());
+    let holders: Vec<PathBuf> = processes.filter(|process| may_have(process, socket)).collect();
+    let accepted = TCP_TABLES.map(|path| accepted_from_elsewhere(&fs::read_to_string(path).unwrap_or_default()));
+    let forwards = |process: &Path| {
+        let own = sockets_of(process).unwrap_or_default();
+        accepted.iter().any(|accepted| !accepted.is_disjoint(&own))
+    };
+    let is_trusted = |process: &PathBuf| {
+        !connects_for_guests(process) && !forwards(process) && (socket.user != 0 || has_our_capabilities(process))
+    };
+    // Root has to be found, to see its capabilities.
+    (socket.user != 0 || !holders.is_empty()) && holders.iter().all(is_trusted)
         // Otherwise a QEMU could have closed it before its descriptors were read.
         && find(client, server) == Some(socket)
 }
 
+fn is_trusted_user(user: u32) -> bool {
+    let text = |path| fs::read_to_string(path).unwrap_or_default();
+    user == 0
+        || user == rustix::process::geteuid().as_raw()
+        || is_in_group(user, &text("/etc/passwd"), &text("/etc/group"))
+}
+
+fn has_our_capabilities(process: &Path) -> bool {
+    let own = Path::new("/proc/self");
+    let effective = |process: &Path| {
+        let status = fs::read_to_string(process.join("status")).ok()?;
+        let mask = status.lines().find_map(|line| line.strip_prefix("CapEff:"))?;
+        u64::from_str_radix(mask.trim(), 16).ok()
+    };
+    // Capabilities count only in their own user namespace.
+    let users = |process: &Path| fs::read_to_string(process.join("uid_map")).ok();
+    match (effective(own), effective(process)) {
+        (Some(ours), Some(theirs)) => ours & !theirs == 0 && users(own) == users(process),
+        _ => false,
+    }
+}
+
+/// The inodes of the connections that other machines have opened to this one.
+fn accepted_from_elsewhere(table: &str) -> BTreeSet<u64> {
+    const LISTENS: &str = "0A";
+    let rows = table.lines().filter_map(|line| {
+        let fields: Vec<&str> = line.split_ascii_whitespace().collect();
+        let [_, local, remote, state, _, _, _, _, _, inode, ..] = fields[..] else {
+            return None;
+        };
+        Some((
+            local.split_once(':')?,
+            remote.split_once(':')?.0,
+            state,
+            inode.parse::<u64>().ok()?,
+        ))
+    });
+    let (listeners, connections): (Vec<_>, Vec<_>) = rows.partition(|(_, _, state, _)| *state == LISTENS);
+    let ports: BTreeSet<&str> = listeners.iter().map(|((_, port), ..)| *port).collect();
+    let accepted = connections.into_iter();
+    let accepted = accepted.filter(|((address, port), peer, ..)| ports.contains(port) && address != peer);
+    accepted.map(|(.., inode)| inode).collect()
+}
+
 /// The client's end of the connection.
 fn find(client: SocketAddr, server: SocketAddr) -> Option<Socket> {
-    // An IPv6 socket can have an IPv4 connection, whichever kind the other end is.
-    ["/proc/self/net/tcp", "/proc/self/net/tcp6"]
-        .into_iter()
-        .find_map(|path| {
-            let table = fs::read_to_string(path).ok()?;
-            let is_ipv6 = path.ends_with('6');
-            find_in(&table, &written(client, is_ipv6)?, &written(server, is_ipv6)?)
-        })
+    TCP_TABLES.into_iter().find_map(|path| {
+        let table = fs::read_to_string(path).ok()?;
+        let is_ipv6 = path.ends_with('6');
+        find_in(&table, &written(client, is_ipv6)?, &written(server, is_ipv6)?)
+    })
 }
 
 fn find_in(table: &str, local: &str, remote: &str) -> Option<Socket> {
@@ -114,15 +179,6 @@ fn is_in_group(user: u32, users: &str, groups: &str) -> bool {
     })
 }
 
-/// Whether a QEMU, or another program that connects for guests, has this socket open.
-fn is_for_guest(socket: Socket) -> bool {
-    let Ok(processes) = fs::read_dir("/proc") else {
-        return true;
-    };
-    let mut processes = processes.flatten().map(|process| process.path());
-    processes.any(|process| connects_for_guests(&process) && may_have(&process, socket))
-}
-
 fn connects_for_guests(process: &Path) -> bool {
     // Everybody may read the first one, which another program can change; the second one is the program's file.
     let name = fs::read_to_string(process.join("comm")).unwrap_or_default();
@@ -133,15 +189,27 @@ fn connects_for_guests(process: &Path) -> bool {
         .any(|word| name.contains(word) || program.contains(word))
 }
 
+fn sockets_of(process: &Path) -> std::io::Result<BTreeSet<u64>> {
+    let inode = |file: fs::DirEntry| {
+        let target = fs::read_link(file.path()).ok()?;
+        target
+            .to_str()?
+            .strip_prefix("socket:[")?
+            .strip_suffix(']')?
+            .parse()
+            .ok()
+    };
+    Ok(fs::read_dir(process.join("fd"))?.flatten().filter_map(inode).collect())
+}
+
 fn may_have(process: &Path, socket: Socket) -> bool {
-    let wanted = format!("socket:[{}]", socket.inode);
-    match fs::read_dir(process.join("fd")) {
-        Ok(files) => files
-            .flatten()
-            .any(|file| fs::read_link(file.path()).is_ok_and(|target| target.as_os_str() == wanted.as_str())),
+    match sockets_of(process) {
+        Ok(sockets) => sockets.contains(&socket.inode),
         Err(error) if error.kind() == ErrorKind::NotFound => false,
         // It belongs to another user, as this server does not run as root.
-        Err(_) => fs::metadata(process).is_ok_and(|process| process.uid() == socket.user),
+        Err(_) => {
+            connects_for_guests(process) && fs::metadata(process).is_ok_and(|process| process.uid() == socket.user)
+        }
     }
 }
 
