@@ -9,7 +9,7 @@ use serde_json::Value;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
-use super::MAX_ANSWER_BYTES;
+use super::answer::Limit;
 use super::conversation::Conversation;
 use super::error::QgaError;
 use super::owner::{Activity, Ask, Expect, Owner};
@@ -73,7 +73,7 @@ impl Agent {
             sender: channel.sender(),
             channel,
             asks: taken,
-            conversation: Conversation::new(MAX_ANSWER_BYTES),
+            conversation: Conversation::new(),
             pending: VecDeque::new(),
             current: String::new(),
             activity,
@@ -108,7 +108,7 @@ impl Agent {
             command: C::NAME.to_owned(),
             problem: error.to_string(),
         })?;
-        let answer = self.ask(C::NAME, arguments, Expect::Answer, within).await?;
+        let answer = self.execute_raw(C::NAME, arguments, within).await?;
         serde_json::from_value(answer).map_err(|error| QgaError::Unexpected {
             vm: self.vm(),
             command: C::NAME.to_owned(),
@@ -118,7 +118,8 @@ impl Agent {
 
     /// Executes any command. `arguments` is an object, or null for none.
     pub async fn execute_raw(&self, command: &str, arguments: Value, within: Duration) -> Result<Value, QgaError> {
-        self.ask(command, arguments, Expect::Answer, within).await
+        self.ask(command, arguments, Expect::Answer(Limit::for_command(command)), within)
+            .await
     }
 
     pub(super) async fn ask(
@@ -168,7 +169,7 @@ impl Agent {
         let ask = Ask {
             name: command.to_owned(),
             arguments,
-            expect: Expect::Answer,
+            expect: Expect::Answer(Limit::SMALL),
             within,
             deadline: Instant::now() + within,
             answer: None,

@@ -5,6 +5,7 @@
 
 use serde_json::Value;
 
+use super::answer::{Limit, Line};
 use crate::qmp::Refusal;
 
 /// A byte that no JSON text contains: it ends any incomplete line.
@@ -37,35 +38,37 @@ pub(super) enum Heard {
 
 pub(super) struct Conversation {
     phase: Phase,
-    line: Vec<u8>,
+    line: Line,
     /// The line began with a mark.
     marked: bool,
     /// The line cannot be parsed: it is too long, or its beginning is missing.
     spoilt: bool,
-    limit_bytes: usize,
+    limit: Limit,
 }
 
 impl Conversation {
-    pub fn new(limit_bytes: usize) -> Self {
+    pub fn new() -> Self {
         Self {
             phase: Phase::Idle,
-            line: Vec::new(),
+            line: Line::default(),
             marked: false,
             spoilt: false,
-            limit_bytes,
+            limit: Limit::SMALL,
         }
     }
 
     /// Returns the sync to send. Everything before its echo belongs to earlier commands.
     pub fn sync(&mut self, id: u64) -> Vec<u8> {
         self.phase = Phase::Syncing { id };
+        self.limit = Limit::SMALL;
         let mut frame = vec![MARK];
         frame.extend(command("guest-sync-delimited", &serde_json::json!({ "id": id })));
         frame
     }
 
     /// A command was sent, and its response is the next line.
-    pub fn expect_answer(&mut self) {
+    pub fn expect_answer(&mut self, limit: Limit) {
+        self.limit = limit;
         self.phase = Phase::Answering;
     }
 
@@ -89,7 +92,7 @@ impl Conversation {
     /// Some bytes were lost here.
     pub fn lost(&mut self) {
         self.spoilt = true;
-        self.line.clear();
+        self.line = Line::default();
     }
 
     pub fn receive(&mut self, mut bytes: &[u8]) -> Vec<Heard> {
@@ -116,7 +119,7 @@ impl Conversation {
             self.spoilt |= !bytes.is_empty();
             return None;
         }
-        if self.line.len() + bytes.len() > self.limit_bytes {
+        if !self.line.append(bytes, self.limit) {
             self.lost();
             let waited_for = self.phase == Phase::Answering;
             return waited_for.then(|| {
@@ -124,12 +127,11 @@ impl Conversation {
                 Heard::TooLong
             });
         }
-        self.line.extend_from_slice(bytes);
         None
     }
 
     fn end_line(&mut self) {
-        self.line = Vec::new();
+        self.line = Line::default();
         self.marked = false;
         self.spoilt = false;
     }
@@ -138,7 +140,7 @@ impl Conversation {
         if self.spoilt {
             return None;
         }
-        let Ok(Value::Object(mut answer)) = serde_json::from_slice(&self.line) else {
+        let Ok(Value::Object(mut answer)) = serde_json::from_slice(&self.line.text) else {
             return None;
         };
         let echoes = |id: u64, answer: &serde_json::Map<String, Value>| answer.get("return") == Some(&id.into());

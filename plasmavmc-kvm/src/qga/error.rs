@@ -58,12 +58,8 @@ pub enum QgaError {
         source: Arc<serde_json::Error>,
     },
     /// Executed, but the response was discarded.
-    #[error("the guest agent of {vm} answered {command} with more than {limit_bytes} bytes; ask for less")]
-    AnswerTooLong {
-        vm: String,
-        command: String,
-        limit_bytes: usize,
-    },
+    #[error("the guest agent of {vm} sent more than any answer to {command} needs")]
+    AnswerTooLong { vm: String, command: String },
     /// The program was started, and has not ended as far as we know.
     #[error("the program {path:?} in {vm} was not seen to end within {} s; it may still run there, as process {pid}", after.as_secs_f32())]
     StillRunning {

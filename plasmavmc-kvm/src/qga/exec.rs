@@ -11,7 +11,9 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::agent::Agent;
+use super::answer::Limit;
 use super::error::QgaError;
+use super::owner::Expect;
 
 /// A program to run.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -152,7 +154,8 @@ impl Agent {
         within: Duration,
     ) -> Result<Option<ExecOutcome>, QgaError> {
         const COMMAND: &str = "guest-exec-status";
-        let status = self.execute_raw(COMMAND, json!({ "pid": pid }), within).await?;
+        let expect = Expect::Answer(Limit::for_output(output_limit_bytes));
+        let status = self.ask(COMMAND, json!({ "pid": pid }), expect, within).await?;
         let status = self.understood(COMMAND, Status::deserialize(status))?;
         if !status.exited {
             return Ok(None);

@@ -20,6 +20,7 @@
 //! Must never: assume that an open port means a running agent, send a command without a sync, send two at a time.
 
 mod agent;
+mod answer;
 mod command;
 mod conversation;
 mod error;
@@ -33,6 +34,3 @@ pub use error::QgaError;
 pub use exec::{Captured, Exec, ExecEnd, ExecOutcome};
 pub use file::{FileContent, OpenFile};
 pub use owner::Activity;
-
-/// The maximum size of a response, so that a guest cannot exhaust our memory.
-pub const MAX_ANSWER_BYTES: usize = 32 * 1024 * 1024;

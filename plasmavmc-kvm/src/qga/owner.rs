@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::MAX_ANSWER_BYTES;
+use super::answer::Limit;
 use super::conversation::{Conversation, Heard, command};
 use super::error::QgaError;
 use crate::channel::{Channel, ChannelSender, Incoming, SendError};
@@ -22,7 +22,7 @@ const MAX_PENDING: usize = 64;
 /// The response that a command has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Expect {
-    Answer,
+    Answer(Limit),
     /// The command has a response only if it is refused.
     NothingUnlessRefused,
 }
@@ -149,7 +149,7 @@ impl Owner {
             .send_modify(|activity| activity.command.clone_from(&self.current));
         let mut frame = command(&self.current, arguments);
         match expect {
-            Expect::Answer => self.conversation.expect_answer(),
+            Expect::Answer(limit) => self.conversation.expect_answer(limit),
             Expect::NothingUnlessRefused => frame.extend(self.conversation.confirm(new_sync_id())),
         }
         let heard = self.exchange(frame, deadline).await;
@@ -162,11 +162,7 @@ impl Owner {
                 Err(QgaError::Unsupported { vm, command, refusal })
             }
             Ok(Heard::Answer(Err(refusal))) => Err(QgaError::Refused { vm, command, refusal }),
-            Ok(Heard::TooLong) => Err(QgaError::AnswerTooLong {
-                vm,
-                command,
-                limit_bytes: MAX_ANSWER_BYTES,
-            }),
+            Ok(Heard::TooLong) => Err(QgaError::AnswerTooLong { vm, command }),
             Err((Broken::Closed, Begun::No)) => Err(QgaError::Closed { vm }),
             // The agent responded a moment ago, and has now stopped reading.
             Err((Broken::Deadline, Begun::No)) => Err(QgaError::NotAnswering { vm, after: within }),

@@ -19,14 +19,14 @@ fn echo(id: u64) -> Vec<u8> {
 
 #[test]
 fn answers_of_the_past_are_not_heard_after_a_sync() {
-    let mut conversation = Conversation::new(LIMIT);
+    let mut conversation = Conversation::new();
     let frame = conversation.sync(7);
     assert_eq!(frame[0], MARK);
     assert_eq!(hear(&mut conversation, b"{\"return\": {}}\n{\"error\": {}}\n", 3), []);
     assert_eq!(hear(&mut conversation, &echo(6), 2), [], "an earlier sync");
     assert_eq!(hear(&mut conversation, b"{\"return\": 7}\n", 5), [], "without its mark");
     assert_eq!(hear(&mut conversation, &echo(7), 1), [Heard::Synced]);
-    conversation.expect_answer();
+    conversation.expect_answer(Limit::of(LIMIT, LIMIT));
     assert_eq!(hear(&mut conversation, &echo(7), 4), [], "the echo, doubled");
     let answer = hear(&mut conversation, b"{\"return\": {\"x\": 1}}\n{\"return\": 2}\n", 4);
     assert_eq!(
@@ -38,7 +38,7 @@ fn answers_of_the_past_are_not_heard_after_a_sync() {
 
 #[test]
 fn a_half_line_before_the_mark_does_not_spoil_the_echo() {
-    let mut conversation = Conversation::new(LIMIT);
+    let mut conversation = Conversation::new();
     conversation.sync(7);
     let bytes = [b"{\"return\": {\"half".as_slice(), &echo(7)].concat();
     assert_eq!(hear(&mut conversation, &bytes, 6), [Heard::Synced]);
@@ -46,7 +46,7 @@ fn a_half_line_before_the_mark_does_not_spoil_the_echo() {
 
 #[test]
 fn silence_with_an_echo_is_success_and_a_refusal_is_heard() {
-    let mut conversation = Conversation::new(LIMIT);
+    let mut conversation = Conversation::new();
     conversation.confirm(9);
     assert_eq!(hear(&mut conversation, b"{\"return\": 9}\n", 3), [Heard::Confirmed]);
     conversation.confirm(10);
@@ -63,8 +63,8 @@ fn silence_with_an_echo_is_success_and_a_refusal_is_heard() {
 
 #[test]
 fn an_endless_answer_ends_at_the_limit_and_the_next_sync_works() {
-    let mut conversation = Conversation::new(LIMIT);
-    conversation.expect_answer();
+    let mut conversation = Conversation::new();
+    conversation.expect_answer(Limit::of(LIMIT, LIMIT));
     let endless = vec![b'['; 5 * LIMIT];
     assert_eq!(hear(&mut conversation, &endless, 100), [Heard::TooLong]);
     conversation.sync(1);
@@ -74,8 +74,8 @@ fn an_endless_answer_ends_at_the_limit_and_the_next_sync_works() {
 
 #[test]
 fn an_answer_with_a_hole_is_not_heard() {
-    let mut conversation = Conversation::new(LIMIT);
-    conversation.expect_answer();
+    let mut conversation = Conversation::new();
+    conversation.expect_answer(Limit::of(LIMIT, LIMIT));
     assert_eq!(conversation.receive(b"{\"return\":"), []);
     conversation.lost();
     assert_eq!(conversation.receive(b" 1}\n"), []);
@@ -89,13 +89,13 @@ proptest! {
         stale in prop::collection::vec(0_u64..5, 0..5),
         piece in 1_usize..40,
     ) {
-        let mut conversation = Conversation::new(LIMIT);
+        let mut conversation = Conversation::new();
         conversation.sync(99);
         let past: Vec<u8> = stale.iter().flat_map(|&id| echo(id)).collect();
         prop_assert_eq!(hear(&mut conversation, &noise, piece), []);
         prop_assert_eq!(hear(&mut conversation, &past, piece), []);
         prop_assert_eq!(hear(&mut conversation, &echo(99), piece), [Heard::Synced]);
-        conversation.expect_answer();
+        conversation.expect_answer(Limit::of(LIMIT, LIMIT));
         prop_assert_eq!(hear(&mut conversation, b"{\"return\": \"mine\"}\n", piece), [Heard::Answer(Ok(json!("mine")))]);
     }
 }

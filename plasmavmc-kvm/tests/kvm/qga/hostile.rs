@@ -153,15 +153,22 @@ async fn garbage_marks_and_huge_answers_cost_one_command_at_most() {
 }
 
 #[tokio::test]
-async fn an_answer_of_16_mb_arrives_whole() {
+async fn a_short_answer_with_very_many_values_is_not_parsed() {
     let (scene, mut guest) = Scene::start().await;
-    let text = "x".repeat(16 * 1024 * 1024);
-    let big = async {
+    let nested = format!("{}0{}", "{\"\":".repeat(100), "}".repeat(100));
+    let bomb = async {
         guest.serve_sync_until_command().await;
-        guest.send(&format!("{{\"return\": \"{text}\"}}\n")).await;
+        guest
+            .send(&format!("{{\"return\": [{}]}}\n", vec![nested; 200].join(",")))
+            .await;
     };
-    let (answer, ()) = tokio::join!(scene.agent.execute_raw("x", json!({}), SOON), big);
-    assert_eq!(answer.unwrap(), json!(text));
+    let (answer, ()) = tokio::join!(scene.agent.execute_raw("guest-get-fsinfo", json!({}), SOON), bomb);
+    assert!(
+        matches!(answer, Err(QgaError::AnswerTooLong { .. })),
+        "{:?}",
+        answer.map(drop)
+    );
+    scene.assert_next_good_command_works(&mut guest).await;
 }
 
 #[tokio::test]

@@ -20,8 +20,8 @@ use crate::task;
 
 const USUAL_S: u32 = 60;
 const LONGEST_S: u32 = 24 * 3600;
-/// The agent itself keeps no more.
-const OUTPUT_BYTES: usize = 16 << 20;
+/// Of each stream. The server holds several copies while it passes them on.
+const OUTPUT_BYTES: usize = 2 << 20;
 
 /// Runs a program in a guest on this host. The answer begins as soon as the agent has answered, so that nobody repeats
 /// the call because the program takes long.
