@@ -9,10 +9,10 @@ use tokio::fs;
 
 use crate::links::{Seen, bridge_batch, connect, forwards};
 use crate::program::{BRIDGE, IP, NFT};
+use crate::routing::Routing;
 use crate::rules::rules;
 use crate::{Applied, NetError, Wanted, firewall, names};
 
-const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
 /// Contains 1 if firewalls see packets that only pass a bridge. Docker turns this on.
 const BRIDGES_FILTERED: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
 
@@ -34,8 +34,8 @@ impl Host {
     /// minute: others may remove what was applied. `systemctl restart nftables`, for example, deletes all rules on the
     /// host, and VMs would have no way out and could pretend to be others.
     ///
-    /// Links that are as they should be stay as they are, also if an earlier server made them. The host starts to
-    /// forward packets when the first network needs a way out.
+    /// Links that are as they should be stay as they are, also if an earlier server made them. The host forwards
+    /// the packets of guests while a network needs a way out.
     pub async fn apply(&mut self, wanted: &Wanted) -> Result<Applied, NetError> {
         // After an error nobody knows what was done, so the next call counts as the first one again.
         let is_first = std::mem::replace(&mut self.is_first, true);
@@ -60,7 +60,12 @@ impl Host {
         let created = fs::create_dir_all(&self.state).await;
         created.map_err(NetError::file("create", &self.state))?;
         let leftovers = seen.leftovers(&wanted);
-        let written = fs::write(&file, rules(&wanted, &leftovers)).await;
+        let has_nat = wanted.privates.iter().any(|network| network.network.internet);
+        let routing = Routing::look(&self.state, has_nat);
+        routing
+            .retire(&self.state)
+            .map_err(NetError::file("write", &self.state))?;
+        let written = fs::write(&file, rules(&wanted, &leftovers, &routing)).await;
         written.map_err(NetError::file("write", &file))?;
         NFT.run(&["-f", &file.to_string_lossy()], "").await?;
         names::retire(&self.state, &wanted).await?;
@@ -86,8 +91,11 @@ impl Host {
 
         let batch = bridge_batch(&wanted, &forwards().await?);
         BRIDGE.run(&["-batch", "-"], &batch).await?;
-        if wanted.privates.iter().any(|network| network.network.internet) {
-            warnings.extend(forward_packets().err());
+        if has_nat && let Err(error) = routing.forward() {
+            warnings.push(format!(
+                "VMs in private networks do not reach the internet, because forwarding cannot be turned on ({error}): set \
+                 net.ipv4.ip_forward=1 in /etc/sysctl.d"
+            ));
         }
         for network in &wanted.privates {
             if let Err(error) = names::serve(&self.state, &wanted, network, mtu, is_first).await {
@@ -115,19 +123,4 @@ fn split(wanted: &Wanted, seen: &Seen) -> (Wanted, BTreeMap<ShortName, String>) 
         }
     });
     (wanted, refused)
-}
-
-/// Lets the kernel forward packets, which NAT needs. Only the calling thread sees the file of its network namespace, so
-/// no other thread may write it.
-fn forward_packets() -> Result<(), String> {
-    let turned_on = match std::fs::read_to_string(FORWARDING) {
-        Ok(text) if text.trim() == "1" => Ok(()),
-        _ => std::fs::write(FORWARDING, "1"),
-    };
-    turned_on.map_err(|error| {
-        format!(
-            "VMs in private networks do not reach the world, because {FORWARDING} cannot be written ({error}): set \
-             net.ipv4.ip_forward=1 in /etc/sysctl.d"
-        )
-    })
 }

@@ -23,6 +23,7 @@ mod links;
 mod names;
 mod ports;
 mod program;
+mod routing;
 mod rules;
 pub mod seed;
 mod uplink;

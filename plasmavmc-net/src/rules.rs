@@ -5,7 +5,8 @@
 //! lost anyway.
 //!
 //! Must never happen: a guest sends with the address of another one; anybody outside of a private network opens a
-//! connection into it; a host connects a VLAN to other networks.
+//! connection into it; a host connects a VLAN to other networks, or its own networks to each other; a guest passes for its
+//! host at a file server.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -14,6 +15,7 @@ use std::net::IpAddr;
 use crate::limits::limits;
 use crate::links::{gateway_mac, tunnel};
 use crate::ports::ports;
+use crate::routing::Routing;
 use crate::{Guest, PrivateNet, Wanted};
 
 /// Declares each table first, because only a table that exists can be deleted.
@@ -56,11 +58,11 @@ const GUARD: &str = "    chain from_guest {
 
 /// The file for `nft -f`. If nothing is wanted, it removes our tables. `leftovers` are bridges of ours that nobody
 /// wants any more, but that still have a VM.
-pub fn rules(wanted: &Wanted, leftovers: &BTreeSet<String>) -> String {
+pub fn rules(wanted: &Wanted, leftovers: &BTreeSet<String>, routing: &Routing) -> String {
     let mut rules = RESET.to_owned();
     // Without a private network there is nothing to route, and the kernel need not track connections.
     if !wanted.privates.is_empty() {
-        rules += &routed(wanted);
+        rules += &routed(wanted, routing);
     }
     if !wanted.vlans.is_empty() {
         rules += &apart(wanted);
@@ -74,7 +76,7 @@ pub fn rules(wanted: &Wanted, leftovers: &BTreeSet<String>) -> String {
     rules
 }
 
-fn routed(wanted: &Wanted) -> String {
+fn routed(wanted: &Wanted, routing: &Routing) -> String {
     let (mut input, mut forward, mut postrouting) = (String::new(), String::new(), String::new());
     let hosts: BTreeSet<IpAddr> = wanted
         .privates
@@ -105,11 +107,16 @@ fn routed(wanted: &Wanted) -> String {
             "        iifname != \"{bridge}\" oifname \"{bridge}\" ct state != {{ established, related }} counter drop\n"
         );
         if network.internet {
-            postrouting += &format!("        ip saddr {subnet} oifname != \"{bridge}\" masquerade\n");
+            // Servers take a source port below 1024 as proof that root on this host has sent a packet.
+            let outgoing = format!("        ip saddr {subnet} oifname != \"{bridge}\"");
+            postrouting +=
+                &format!("{outgoing} meta l4proto {{ tcp, udp }} masquerade to :1024-65535\n{outgoing} masquerade\n");
+            forward += &to_nfs_servers(bridge.as_str(), routing);
         } else {
             forward += &format!("        iifname \"{bridge}\" oifname != \"{bridge}\" counter drop\n");
         }
     }
+    forward += &between_own_networks(routing);
     format!(
         "table inet plasmavmc {{
     chain input {{
@@ -124,6 +131,25 @@ fn routed(wanted: &Wanted) -> String {
 }}
 "
     )
+}
+
+/// Exports often admit the address of a host from any port.
+fn to_nfs_servers(bridge: &str, routing: &Routing) -> String {
+    let rule = |server| {
+        format!(
+            "        iifname \"{bridge}\" ip daddr {server} meta l4proto {{ tcp, udp }} th dport 2049 counter drop\n"
+        )
+    };
+    routing.nfs_servers.iter().map(rule).collect()
+}
+
+/// Docker makes the kernel check packets here, too, that only pass from port to port of one bridge.
+fn between_own_networks(routing: &Routing) -> String {
+    let all = list(routing.links.iter().map(|link| format!("\"{link}\"")));
+    let rule = |link| {
+        format!("        meta nfproto ipv4 iifname \"{link}\" oifname != \"{link}\" oifname {{ {all} }} counter drop\n")
+    };
+    routing.links.iter().map(rule).collect()
 }
 
 /// Guests get names and addresses from their host. They must not reach the servers of the cluster, which control every
@@ -250,12 +276,16 @@ mod tests {
         udp dport 4789 ip daddr { 10.77.0.2, 10.77.0.3 } counter drop
         iifname "pn7" ct state new ip daddr { 10.77.0.2, 10.77.0.3 } counter drop
         iifname != "pn7" oifname "pn7" ct state != { established, related } counter drop
+        iifname "pn7" ip daddr 10.77.0.9 meta l4proto { tcp, udp } th dport 2049 counter drop
         iifname "pn8" ct state new ip daddr { 10.77.0.2, 10.77.0.3 } counter drop
         iifname != "pn8" oifname "pn8" ct state != { established, related } counter drop
         iifname "pn8" oifname != "pn8" counter drop
+        meta nfproto ipv4 iifname "eth0" oifname != "eth0" oifname { "eth0", "eth1" } counter drop
+        meta nfproto ipv4 iifname "eth1" oifname != "eth1" oifname { "eth0", "eth1" } counter drop
     }
     chain postrouting {
         type nat hook postrouting priority srcnat; policy accept;
+        ip saddr 10.90.7.0/24 oifname != "pn7" meta l4proto { tcp, udp } masquerade to :1024-65535
         ip saddr 10.90.7.0/24 oifname != "pn7" masquerade
     }
 }
@@ -289,7 +319,11 @@ mod tests {
     #[test]
     fn the_rules_of_a_host_are_these() {
         let expected = [RESET, ROUTED, GUESTS, GUARD, TO_HOSTS].concat();
-        assert_eq!(rules(&sample(), &BTreeSet::new()), expected);
+        let routing = Routing {
+            links: ["eth0", "eth1"].map(str::to_owned).into(),
+            nfs_servers: [[10, 77, 0, 9].into()].into(),
+        };
+        assert_eq!(rules(&sample(), &BTreeSet::new(), &routing), expected);
     }
 
     #[test]
@@ -310,13 +344,13 @@ mod tests {
     }
 }
 "#;
-        let rules = rules(&wanted, &BTreeSet::new());
+        let rules = rules(&wanted, &BTreeSet::new(), &Routing::default());
         assert!(rules.contains(expected), "{rules}");
     }
 
     #[test]
     fn a_vm_whose_network_is_gone_does_not_reach_the_servers() {
-        let rules = rules(&Wanted::default(), &["pn7".to_owned()].into());
+        let rules = rules(&Wanted::default(), &["pn7".to_owned()].into(), &Routing::default());
         for expected in [
             "iifname \"pn7\" ct state new tcp dport != 53 counter drop",
             "iifname \"pn7\" oifname != \"pn7\" ct state new counter drop",
@@ -327,7 +361,7 @@ mod tests {
 
     #[test]
     fn a_host_loads_only_the_tables_that_it_needs() {
-        let rules = |wanted: &Wanted| rules(wanted, &BTreeSet::new());
+        let rules = |wanted: &Wanted| rules(wanted, &BTreeSet::new(), &Routing::default());
         assert_eq!(rules(&Wanted::default()), RESET);
         let on_lans = Wanted {
             privates: Vec::new(),
