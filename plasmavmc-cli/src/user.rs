@@ -74,6 +74,7 @@ fn limits((key, value): (String, String), quota: QuotaArgs) -> Limits {
         max_vms: quota.max_vms.unwrap_or(0),
         max_memory_mb: quota.max_memory.unwrap_or(0),
         max_disk_mb: quota.max_disk.unwrap_or(0),
+        networks: quota.network,
     }
 }
 

@@ -5,7 +5,9 @@
 
 use std::collections::BTreeSet;
 
-use plasmavmc_types::{Checks, Invalid, NetworkAddress, Nic, NicNetwork, Private, ShortName, VmId, VmSpec};
+use plasmavmc_types::{
+    Checks, Invalid, MacAddress, NetworkAddress, Nic, NicNetwork, Private, ShortName, VmId, VmRecord, VmSpec,
+};
 
 use crate::code::Code;
 use crate::lifecycle::{self, Rejection};
@@ -22,6 +24,7 @@ pub fn with_addresses(view: &ClusterView, spec: &VmSpec, vm: Option<VmId>, skipp
         owner.filter(|owner| Some(*owner) != vm)
     };
     let mut taken: BTreeSet<NetworkAddress> = spec.nics.iter().filter_map(Nic::reserved).collect();
+    refuse_taken_macs(view, spec, vm, &mut checks);
     let mut nics = spec.nics.clone();
     for (index, nic) in nics.iter_mut().enumerate() {
         let field = format!("nics[{index}].address");
@@ -70,6 +73,27 @@ pub fn with_addresses(view: &ClusterView, spec: &VmSpec, vm: Option<VmId>, skipp
     }
     checks.finish(())?;
     spec.edit(|fields| fields.nics = nics)
+}
+
+/// The VMs with a card that has this MAC address.
+pub fn holders_of(view: &ClusterView, mac: MacAddress) -> impl Iterator<Item = VmId> {
+    let has_it = move |record: &&VmRecord| !record.is_deleted() && record.spec().nics.iter().any(|nic| nic.mac == mac);
+    view.vm_records().filter(has_it).map(VmRecord::id)
+}
+
+/// A second card with the address of another VM would get its packets. A VM keeps what it has.
+fn refuse_taken_macs(view: &ClusterView, spec: &VmSpec, vm: Option<VmId>, checks: &mut Checks) {
+    for (index, nic) in spec.nics.iter().enumerate() {
+        let holders: Vec<VmId> = holders_of(view, nic.mac).collect();
+        if let Some(holder) = holders.first().filter(|_| vm.is_none_or(|vm| !holders.contains(&vm))) {
+            let problem = format!(
+                "is {}, which VM {} has: leave it out to get a free one",
+                nic.mac,
+                view.vm_name(*holder)
+            );
+            checks.refuse(format!("nics[{index}].mac"), problem);
+        }
+    }
 }
 
 /// The cards that stay and would lose the address that is reserved for them, with this address.
@@ -206,6 +230,19 @@ mod tests {
                 let refused = refuse_change(&cluster.view.vms[&vm_id(1)], &spec(&cards));
                 assert_eq!(refused.is_err(), is_change && !is_off, "{cards:?}: {refused:?}");
             }
+        }
+    }
+
+    #[test]
+    fn a_mac_address_belongs_to_one_vm() {
+        let wanted = spec(&[("lan", None)]);
+        let view = cluster()
+            .with_vm_of(2, |fields| fields.nics.clone_from(&wanted.nics))
+            .view;
+        assert!(with_addresses(&view, &wanted, Some(vm_id(2)), 0).is_ok());
+        for other in [None, Some(vm_id(1))] {
+            let refused = with_addresses(&view, &wanted, other, 0).unwrap_err().to_string();
+            assert!(refused.contains("which VM vm2 has"), "{refused}");
         }
     }
 }

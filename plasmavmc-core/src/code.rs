@@ -10,6 +10,7 @@ use plasmavmc_types::OperationError;
 pub enum Code {
     DeadlineExceeded,
     NotFound,
+    PermissionDenied,
     ResourceExhausted,
     /// The state of the VM or the cluster does not allow this; the same call fails again.
     FailedPrecondition,
@@ -25,6 +26,7 @@ impl Code {
         match self {
             Code::DeadlineExceeded => 4,
             Code::NotFound => 5,
+            Code::PermissionDenied => 7,
             Code::ResourceExhausted => 8,
             Code::FailedPrecondition => 9,
             Code::Aborted => 10,

@@ -129,7 +129,7 @@ fn make_distinct(fields: &mut VmSpecFields, vm: VmId) {
     // The id is random. The addresses follow from it, so that every look at the same restore gives the same.
     let [.., a, b, c] = *vm.as_uuid().as_bytes();
     for (number, nic) in (0..).zip(&mut fields.nics) {
-        nic.mac = MacAddress::new([0x52, 0x54, 0, a, b, c.wrapping_add(number)]).unwrap_or(nic.mac);
+        nic.mac = MacAddress::in_qemu_range([a, b, c.wrapping_add(number)]);
         nic.address = None;
     }
     fields.exposed_ports.clear();

@@ -291,6 +291,7 @@ impl Cluster {
             volumes: BTreeSet::new(),
             guest: GuestFacts::default(),
             ready_since_ms: None,
+            memory_mb: None,
         };
         edit(&mut fields);
         view.status = Some(Stored::new(VmStatus::new(fields).unwrap(), revision));

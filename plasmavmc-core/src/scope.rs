@@ -7,13 +7,18 @@
 
 use std::borrow::Cow;
 
-use plasmavmc_types::{Invalid, LabelKey, LabelValue, UserName, VmId, VmName, VmRecord, VmRecordParts, VmSpec};
+use plasmavmc_types::{
+    DiskWork, Invalid, LabelKey, LabelValue, NicNetwork, UserName, VmId, VmName, VmRecord, VmRecordParts, VmSpec,
+    VmSpecFields,
+};
 
 use crate::code::Code;
 use crate::lifecycle::{Rejection, refusal};
-use crate::stored::{Entry, Key, User};
+use crate::points;
+use crate::stored::{Entry, Key, Limits, User};
 use crate::transaction::Transaction;
 use crate::view::ClusterView;
+use crate::visible::running_memory_mb;
 
 /// What messages to a limited user call another VM.
 const OTHER: &str = "of-another-user";
@@ -113,6 +118,25 @@ impl Scope {
         wanted: &VmSpec,
         write: Transaction,
     ) -> Result<Transaction, Rejection> {
+        self.charge(view, vm, wanted, 0, write)
+    }
+
+    /// The same before a VM gets one more snapshot.
+    pub fn charged_snapshot(&self, view: &ClusterView, vm: VmId, write: Transaction) -> Result<Transaction, Rejection> {
+        match spec_of(view, vm) {
+            Some(spec) => self.charge(view, vm, spec, 1, write),
+            None => Ok(write),
+        }
+    }
+
+    fn charge(
+        &self,
+        view: &ClusterView,
+        vm: VmId,
+        wanted: &VmSpec,
+        new_snapshots: u64,
+        write: Transaction,
+    ) -> Result<Transaction, Rejection> {
         let Self::Only { user, .. } = self else {
             return Ok(write);
         };
@@ -122,16 +146,17 @@ impl Scope {
             let message = format!("user {user} was removed or changed meanwhile: log in again");
             return Err(refusal(Code::Aborted, "USER_CHANGED", message));
         };
+        refuse_privileges(user, limits, wanted, spec_of(view, vm))?;
         let (mut used, mut had) = ([0_u64; 3], [0_u64; 3]);
         let is_counted = |record: &&VmRecord| !record.is_deleted() && self.has(record.spec());
         for record in view.vm_records().filter(is_counted) {
-            let takes = amounts_of(record.spec());
+            let takes = amounts_of(view, record.id(), record.spec(), 0);
             used = [0, 1, 2].map(|kind| used[kind] + takes[kind]);
             if record.id() == vm {
                 had = takes;
             }
         }
-        let (most, needs) = (limits.most, amounts_of(wanted));
+        let (most, needs) = (limits.most, amounts_of(view, vm, wanted, new_snapshots));
         let mut takes_more = false;
         for (kind, (what, unit, most)) in [
             ("many VMs", "", most.vms),
@@ -161,9 +186,43 @@ impl Scope {
     }
 }
 
-/// VMs, MB of memory, and MB of disks.
-fn amounts_of(spec: &VmSpec) -> [u64; 3] {
-    [1, spec.memory_mb, spec.disks.iter().map(|disk| disk.size_mb).sum()]
+fn spec_of(view: &ClusterView, vm: VmId) -> Option<&VmSpec> {
+    Some(view.vms.get(&vm)?.record.as_ref()?.value.spec())
+}
+
+/// Refuses what would take something from other users, unless the VM has it already.
+fn refuse_privileges(
+    user: &UserName,
+    limits: &Limits,
+    wanted: &VmSpec,
+    before: Option<&VmSpec>,
+) -> Result<(), Rejection> {
+    let (allowed, had) = (limits.network_names(), before.map_or(&[][..], |before| &before.nics));
+    let foreign = wanted.nics.iter().find(|nic| {
+        let is_foreign = matches!(&nic.network, NicNetwork::Named(name) if !allowed.contains(&name.as_str()));
+        is_foreign && had.iter().all(|had| had.network != nic.network)
+    });
+    let highest = VmSpecFields::DEFAULT_PRIORITY.max(before.map_or(0, |before| before.priority));
+    let message = match foreign {
+        Some(nic) => format!(
+            "user {user} may not connect VMs to {}, only to: {}",
+            nic.network,
+            allowed.join(", ")
+        ),
+        None if wanted.priority > highest => format!("user {user} may not raise the priority of a VM above {highest}"),
+        None => return Ok(()),
+    };
+    Err(refusal(Code::PermissionDenied, "NOT_ALLOWED", message))
+}
+
+/// What a VM takes with this specification: VMs, MB of memory, and MB of disks. A running VM has its memory until its next
+/// start, and a snapshot can grow as large as the disks.
+fn amounts_of(view: &ClusterView, vm: VmId, spec: &VmSpec, new_snapshots: u64) -> [u64; 3] {
+    let running_mb = view.vms.get(&vm).map_or(0, running_memory_mb);
+    let being_taken = points::jobs_of(view, vm).filter(|(_, work)| matches!(work, DiskWork::Snapshot { .. }));
+    let snapshots = (points::of(view, vm).snapshots.len() + being_taken.count()) as u64 + new_snapshots;
+    let disks_mb: u64 = spec.disks.iter().map(|disk| disk.size_mb).sum();
+    [1, spec.memory_mb.max(running_mb), disks_mb * (1 + snapshots)]
 }
 
 fn nameless(record: VmRecord) -> Result<VmRecord, Invalid> {

@@ -6,8 +6,8 @@ use std::num::NonZeroU32;
 use std::str::FromStr;
 
 use plasmavmc_types::{
-    HostId, Incarnation, LabelKey, LabelValue, OperationId, Role, SshKey, Timings, TokenId, UserName, VmId, VmName,
-    Volume,
+    HostId, Incarnation, LabelKey, LabelValue, OperationId, Role, ShortName, SshKey, Timings, TokenId, UserName, VmId,
+    VmName, Volume,
 };
 use serde::{Deserialize, Serialize};
 
@@ -227,6 +227,20 @@ pub struct Limits {
     pub key: LabelKey,
     pub value: LabelValue,
     pub most: Amounts,
+    /// The networks that the user may connect VMs to. Empty: [`Limits::DEFAULT_NETWORK`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub networks: Vec<ShortName>,
+}
+
+impl Limits {
+    pub const DEFAULT_NETWORK: &str = "private";
+
+    pub fn network_names(&self) -> Vec<&str> {
+        match self.networks.as_slice() {
+            [] => vec![Self::DEFAULT_NETWORK],
+            networks => networks.iter().map(ShortName::as_str).collect(),
+        }
+    }
 }
 
 /// What some VMs take, or may take at most. As a limit, 0 means that there is none.

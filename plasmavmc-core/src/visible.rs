@@ -331,5 +331,11 @@ fn unknown_reason(view: &ClusterView, vm: &VmView, host_name: &str, host: &Visib
     }
 }
 
+/// The memory of the QEMU that a VM may have now. Its specification may ask for less by now.
+pub fn running_memory_mb(vm: &VmView) -> u64 {
+    let status = vm.current_status().filter(|_| !runs_nowhere(vm));
+    status.and_then(|status| status.value.memory_mb).unwrap_or(0)
+}
+
 #[cfg(test)]
 mod tests;

@@ -160,6 +160,9 @@ pub struct VmStatusFields {
     /// Since when the VM has been ready in this boot, as its `ready_when` defines it, by the host's wall clock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready_since_ms: Option<u64>,
+    /// The memory that QEMU has, or is about to get.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_mb: Option<u64>,
 }
 
 /// A checked status.
@@ -213,6 +216,7 @@ impl VmStatus {
             volumes: BTreeSet::new(),
             guest: GuestFacts::default(),
             ready_since_ms: None,
+            memory_mb: None,
         })
     }
 

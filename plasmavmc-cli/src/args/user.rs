@@ -46,7 +46,7 @@ pub enum UserCommand {
 }
 
 // Without a doc comment, which would become the help text of the command.
-#[derive(Debug, Clone, Copy, Args)]
+#[derive(Debug, Clone, Args)]
 pub struct QuotaArgs {
     /// The most VMs with this label
     #[arg(long, value_name = "COUNT", requires = "only", value_parser = clap::value_parser!(u64).range(1..))]
@@ -54,9 +54,12 @@ pub struct QuotaArgs {
     /// The most memory of these VMs together
     #[arg(long, value_name = "SIZE", requires = "only", value_parser = parse_quota_mb)]
     pub max_memory: Option<u64>,
-    /// The most space for the disks of these VMs together
+    /// The most space for the disks of these VMs together; each snapshot counts as much as its disks
     #[arg(long, value_name = "SIZE", requires = "only", value_parser = parse_quota_mb)]
     pub max_disk: Option<u64>,
+    /// A network that the user may connect VMs to; may be repeated. Default: private
+    #[arg(long, value_name = "NAME", requires = "only")]
+    pub network: Vec<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

@@ -32,6 +32,9 @@ pub fn limits_text(limits: Option<&Limits>) -> String {
             text.push_str(&format!(", {most} {what}"));
         }
     }
+    if !limits.networks.is_empty() {
+        text.push_str(&format!(", in {}", limits.networks.join(" or ")));
+    }
     text
 }
 
@@ -71,6 +74,7 @@ mod tests {
             only: None,
         };
         let limits = |max_vms, max_memory_mb, max_disk_mb| Limits {
+            networks: Vec::new(),
             key: "owner".to_owned(),
             value: "bob".to_owned(),
             max_vms,

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use plasmavmc_types::{HostId, PowerWanted, VmId, VmRecord};
 
 use crate::view::{ClusterView, VmView};
-use crate::visible::{has_lost_host, runs_nowhere};
+use crate::visible::{has_lost_host, running_memory_mb, runs_nowhere};
 
 /// The load of one host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -79,7 +79,9 @@ impl Loads {
                 let session = view.hosts.get(&host).and_then(|host| host.session.as_ref());
                 let is_over = session.is_some_and(|session| !session.value.is_open());
                 let stands = !is_over && !has_lost_host(view, vm);
-                loads.put(&record.value, host, counts(vm, &record.value), stands);
+                let mut size = size_of(&record.value);
+                size.memory_mb = size.memory_mb.max(running_memory_mb(vm));
+                loads.put(*id, host, counts(vm, &record.value).then_some(size), stands);
             }
             if let Some(migration) = vm.current_migration() {
                 let destination = migration.value.to.placement.host;
@@ -98,7 +100,8 @@ impl Loads {
 
     /// Counts a VM on this host, and no longer on its previous one.
     pub fn place(&mut self, record: &VmRecord, host: HostId) {
-        self.put(record, host, record.power() == PowerWanted::On, true);
+        let size = (record.power() == PowerWanted::On).then(|| size_of(record));
+        self.put(record.id(), host, size, true);
     }
 
     /// Simulates the loss of a host: its VMs no longer restrict where other VMs may go.
@@ -107,9 +110,8 @@ impl Loads {
         lost.for_each(|place| place.stands = false);
     }
 
-    fn put(&mut self, record: &VmRecord, host: HostId, counts: bool, stands: bool) {
-        let size = counts.then(|| size_of(record));
-        let before = self.places.insert(record.id(), Place { host, size, stands });
+    fn put(&mut self, vm: VmId, host: HostId, size: Option<Size>, stands: bool) {
+        let before = self.places.insert(vm, Place { host, size, stands });
         if let Some((before, size)) = before.and_then(|before| Some((before.host, before.size?))) {
             self.hosts.entry(before).or_default().take(size);
         }

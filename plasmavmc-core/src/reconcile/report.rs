@@ -111,6 +111,10 @@ fn living(placed: &Placed<'_>, status: &VmStatus, machine: &Machine) -> Option<H
         fields.agent = machine.agent;
         fields.guest.clone_from(&machine.guest);
         fields.ready_since_ms = ready_since;
+        // The specification may have changed between the claim and the launch.
+        if let Some((claimed_mb, runs)) = fields.memory_mb.as_mut().zip(machine.spec.as_ref()) {
+            *claimed_mb = runs.memory_mb;
+        }
         fields
             .conditions
             .retain(|condition| keeps_marks && conditions::is_of_order(condition));

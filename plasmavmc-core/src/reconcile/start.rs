@@ -192,6 +192,7 @@ fn claim(placed: &Placed<'_>, life: Life) -> Option<HostAction> {
             .map_or_else(BTreeSet::new, |status| status.value.volumes.clone()),
         guest: GuestFacts::default(),
         ready_since_ms: None,
+        memory_mb: Some(placed.record.value.spec().memory_mb),
     };
     fit(&mut fields);
     let status = VmStatus::new(fields).ok()?;

@@ -14,6 +14,7 @@ fn bob() -> UserName {
 
 fn user(most: Amounts) -> User {
     let limits = Limits {
+        networks: Vec::new(),
         key: LabelKey::new("owner").unwrap(),
         value: LabelValue::new("bob").unwrap(),
         most,
@@ -149,4 +150,52 @@ fn the_limits_of_a_user_are_stored_as_ever() {
     let stored = r#"{"key":"owner","value":"bob","most":{"vms":5,"memory_mb":8192,"disk_mb":200}}"#;
     assert_eq!(serde_json::to_string(&limits).unwrap(), stored);
     assert_eq!(serde_json::from_str::<Option<Limits>>(stored).unwrap(), limits);
+}
+
+#[test]
+fn a_limited_user_gets_no_other_network_and_no_higher_priority() {
+    let (scope, view) = cluster(Amounts::default());
+    let is_allowed = |edit: &dyn Fn(&mut VmSpecFields)| {
+        let wanted = spec(&view, 1).edit(edit).unwrap();
+        scope.charged(&view, vm_id(1), &wanted, Transaction::new()).is_ok()
+    };
+    for (network, expected) in [("private", true), ("lan", false)] {
+        let (name, mac) = (ShortName::new("net0").unwrap(), "52:54:00:00:00:01".parse().unwrap());
+        let nic = plasmavmc_types::Nic::new(name, mac, NicNetwork::Named(ShortName::new(network).unwrap()));
+        assert_eq!(
+            is_allowed(&|fields| fields.nics = vec![nic.clone()]),
+            expected,
+            "{network}"
+        );
+    }
+    assert!(is_allowed(&|fields| fields.priority = 1));
+    assert!(!is_allowed(&|fields| fields.priority = 255));
+}
+
+#[test]
+fn a_quota_counts_the_memory_that_a_vm_runs_with_and_its_snapshots() {
+    let most = Amounts {
+        vms: 0,
+        memory_mb: 3000,
+        disk_mb: 1500,
+    };
+    let (scope, _) = cluster(most);
+    let with_disk = |fields: &mut VmSpecFields| {
+        owned("bob")(fields);
+        fields.disks = vec![disk(1000)];
+    };
+    let placed = Cluster::of_hosts(1).with_vm_of(1, with_disk).placed(1, 1);
+    for (running_mb, fits) in [(1024, true), (2048, false)] {
+        let mut view = placed
+            .clone()
+            .says_of(1, |status| status.memory_mb = Some(running_mb))
+            .view;
+        view.users.insert(bob(), Stored::new(user(most), 7));
+        let second = spec(&view, 1).edit(|fields| fields.disks.clear()).unwrap();
+        assert_eq!(
+            scope.charged(&view, vm_id(4), &second, Transaction::new()).is_ok(),
+            fits
+        );
+        assert!(scope.charged_snapshot(&view, vm_id(1), Transaction::new()).is_err());
+    }
 }

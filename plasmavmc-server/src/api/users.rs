@@ -12,7 +12,7 @@ use plasmavmc_proto::api::{
     ListUsersResponse, WhoAmIRequest, WhoAmIResponse,
 };
 use plasmavmc_proto::convert::role::role_from_api;
-use plasmavmc_types::{LabelKey, LabelValue, Role, UserName};
+use plasmavmc_types::{LabelKey, LabelValue, Role, ShortName, UserName};
 use tonic::{Request, Response, Status};
 
 use super::caller::Identity;
@@ -39,6 +39,7 @@ fn shown_limits(limits: &Limits) -> api::Limits {
         max_vms: limits.most.vms,
         max_memory_mb: limits.most.memory_mb,
         max_disk_mb: limits.most.disk_mb,
+        networks: limits.networks.iter().map(ToString::to_string).collect(),
     }
 }
 
@@ -52,6 +53,11 @@ fn limits_of(role: Role, only: &api::Limits) -> Result<Limits, ApiError> {
     Ok(Limits {
         key: LabelKey::new(only.key.as_str())?,
         value: LabelValue::new(only.value.as_str())?,
+        networks: only
+            .networks
+            .iter()
+            .map(|name| ShortName::new(name.as_str()))
+            .collect::<Result<_, _>>()?,
         most: Amounts {
             vms: only.max_vms,
             memory_mb: only.max_memory_mb,
@@ -65,6 +71,10 @@ fn added(view: &ClusterView, name: &UserName, user: &User) -> Result<Transaction
     authority::refuse_meanwhile(view)?;
     if view.users.contains_key(name) {
         return Err(ApiError::UserNameTaken(name.to_string()));
+    }
+    let mut networks = user.only.iter().flat_map(|only| &only.networks);
+    if let Some(unknown) = networks.find(|network| !view.networks.contains_key(*network)) {
+        return Err(ApiError::NetworkNotFound(unknown.to_string()));
     }
     let write = Transaction::new().expect_seen(Key::CONFIG, view.config.get(&TheCluster));
     Ok(write.create(Entry::User(name.clone(), user.clone())))

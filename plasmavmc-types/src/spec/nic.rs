@@ -138,6 +138,15 @@ impl MacAddress {
         }
     }
 
+    /// An address from the range that the cluster assigns.
+    pub const fn in_qemu_range([a, b, c]: [u8; 3]) -> Self {
+        Self([0x52, 0x54, 0x00, a, b, c])
+    }
+
+    pub const fn is_in_qemu_range(self) -> bool {
+        matches!(self.0, [0x52, 0x54, 0x00, ..])
+    }
+
     pub const fn bytes(self) -> [u8; 6] {
         self.0
     }

@@ -117,7 +117,17 @@ pub async fn begin(
                 } else {
                     None
                 };
-                let write = store(view, id, task, host)?;
+                let is_snapshot = matches!(
+                    &task,
+                    Task::Disks {
+                        work: DiskWork::Snapshot { .. },
+                        ..
+                    }
+                );
+                let mut write = store(view, id, task, host)?;
+                if let Some(vm) = vm.filter(|_| is_snapshot) {
+                    write = backend.scope.charged_snapshot(view, vm, write)?;
+                }
                 Ok(Some(
                     vm.into_iter().fold(write, |write, vm| asked.note(write, vm, Some(id))),
                 ))

@@ -19,6 +19,7 @@ use crate::store::{Entry, Transaction, User, samples};
 pub async fn bob(cluster: &Played, most: Amounts) -> Backend {
     let name = UserName::new("bob").unwrap();
     let limits = Limits {
+        networks: Vec::new(),
         key: LabelKey::new("owner").unwrap(),
         value: LabelValue::new("bob").unwrap(),
         most,

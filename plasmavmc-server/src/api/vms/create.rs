@@ -175,7 +175,7 @@ pub(super) fn specified(
         let keys = view.settings().ssh_keys;
         cloud_init.ssh_keys = keys.into_iter().map(String::from).collect();
     }
-    let spec = spec_from_api(spec, |reference| view.find(reference), new_mac);
+    let spec = spec_from_api(spec, |reference| view.find(reference), || new_mac(view));
     let spec = spec.and_then(|spec| with_addresses(view, &spec, Some(vm), skipped as usize));
     let number = match request.vmid {
         0 => None,

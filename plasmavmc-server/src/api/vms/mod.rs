@@ -29,10 +29,10 @@ pub mod watch;
 
 use std::time::Duration;
 
-use plasmavmc_core::exposed;
 use plasmavmc_core::placement::too_large;
 use plasmavmc_core::unknown::{has_bridges, unknown_places};
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::{addresses, exposed};
 use plasmavmc_proto::api;
 use plasmavmc_types::{Affinity, BridgeName, MacAddress, Operation, OperationId, OperationState, VmId, VmSpec};
 use tokio::time::{timeout, timeout_at};
@@ -104,13 +104,12 @@ fn unknown_hosts(view: &ClusterView, wanted: &VmSpec, before: Option<&VmSpec>) -
     problems
 }
 
-/// A random address from QEMU's range, for a NIC without one.
-fn new_mac() -> MacAddress {
-    let [a, b, c] = rand::random::<[u8; 3]>();
+/// A random address that no VM has, for a NIC without one.
+fn new_mac(view: &ClusterView) -> MacAddress {
     loop {
-        // Neither all zero nor a multicast address, so it is valid.
-        if let Ok(address) = MacAddress::new([0x52, 0x54, 0x00, a, b, c]) {
-            return address;
+        let mac = MacAddress::in_qemu_range(rand::random());
+        if addresses::holders_of(view, mac).next().is_none() {
+            return mac;
         }
     }
 }

@@ -13,9 +13,18 @@ pub fn refuse_reach(role: Role, wanted: &VmSpec, before: Option<&VmSpec>) -> Res
         return Ok(());
     }
     let known = before.map(reached).unwrap_or_default();
-    match reached(wanted).difference(&known).next() {
+    if let Some(what) = reached(wanted).difference(&known).next() {
+        return Err(ApiError::NeedsAdmin(format!("give a VM {what} of a host")));
+    }
+    // It could be that of the router, or of any other machine in the network.
+    let had = |mac| before.is_some_and(|before| before.nics.iter().any(|nic| nic.mac == mac));
+    match wanted
+        .nics
+        .iter()
+        .find(|nic| !nic.mac.is_in_qemu_range() && !had(nic.mac))
+    {
         None => Ok(()),
-        Some(what) => Err(ApiError::NeedsAdmin(format!("give a VM {what} of a host"))),
+        Some(nic) => Err(ApiError::NeedsAdmin(format!("choose the MAC address {}", nic.mac))),
     }
 }
 
@@ -33,7 +42,9 @@ fn reached(spec: &VmSpec) -> BTreeSet<String> {
     let kernels = kernels.map(|path| format!("the kernel {}", path.display()));
     let bridges = spec.nics.iter().filter_map(|nic| match &nic.network {
         NicNetwork::Bridge(bridge) => Some(format!("the bridge {bridge}")),
-        NicNetwork::Named(_) | NicNetwork::User => None,
+        // Its guest connects as a program of the host does, also to the loopback interface and to file servers.
+        NicNetwork::User => Some("the user-mode network".to_owned()),
+        NicNetwork::Named(_) => None,
     });
     let ports = spec.exposed_ports.iter().filter(|exposed| exposed.is_for_admins());
     let ports = ports.map(|exposed| format!("port {}", exposed.port));
@@ -73,6 +84,7 @@ mod tests {
             let mac = "52:54:00:12:34:56".parse().unwrap();
             Nic::new(ShortName::new("net0").unwrap(), mac, network)
         };
+        let named = || NicNetwork::Named(ShortName::new("lan").unwrap());
         let bridge = NicNetwork::Bridge(BridgeName::new("br0").unwrap());
         let boot = DirectBoot {
             kernel: "/boot/vmlinuz".into(),
@@ -99,6 +111,13 @@ mod tests {
             spec(|fields| fields.disks = vec![disk(true)]),
             spec(|fields| fields.cdroms = vec![cdrom]),
             spec(|fields| fields.nics = vec![nic(bridge)]),
+            spec(|fields| fields.nics = vec![nic(NicNetwork::User)]),
+            spec(|fields| {
+                fields.nics = vec![Nic {
+                    mac: "00:11:32:00:00:01".parse().unwrap(),
+                    ..nic(named())
+                }]
+            }),
             spec(|fields| fields.direct_boot = Some(boot)),
         ] {
             for role in Role::ALL {
@@ -107,7 +126,7 @@ mod tests {
                 assert_eq!(refuse_reach(role, &reaching, Some(&reaching)), Ok(()));
             }
         }
-        let harmless = spec(|fields| fields.nics = vec![nic(NicNetwork::User)]);
+        let harmless = spec(|fields| fields.nics = vec![nic(named())]);
         assert_eq!(refuse_reach(Role::Operator, &harmless, None), Ok(()));
         let [read, write] = [true, false].map(|read_only| spec(|fields| fields.disks = vec![disk(read_only)]));
         assert!(refuse_reach(Role::Operator, &write, Some(&read)).is_err());

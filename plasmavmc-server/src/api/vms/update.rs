@@ -217,7 +217,7 @@ pub(super) fn merged(
     if let Some((field, problem)) = take_images(view, &mut merged).into_iter().next() {
         return Err(ApiError::Field { field, problem });
     }
-    let spec = spec_from_api(merged, |reference| view.find(reference), new_mac)?.ordered_as(old);
+    let spec = spec_from_api(merged, |reference| view.find(reference), || new_mac(view))?.ordered_as(old);
     let spec = with_password(&with_addresses(view, &spec, Some(id), 0)?, old)?;
     // For `apply` and previews, which store no record.
     record.value.with_spec(spec.clone())?;

@@ -248,6 +248,7 @@ pub fn host_record() -> HostRecord {
 
 pub fn status() -> VmStatus {
     VmStatus::new(VmStatusFields {
+        memory_mb: None,
         incarnation: Incarnation::from_raw(3),
         leased: true,
         attempt: AttemptId::from_uuid(uuid(4)),

@@ -304,6 +304,7 @@ prop_compose! {
                 cloud_init_errors,
             },
             ready_since_ms,
+            memory_mb: ready_since_ms,
         })
         .unwrap()
     }
