@@ -39,6 +39,9 @@ pub fn run(checkout: &Checkout, tier: Tier, names: &[String]) -> Result<ExitCode
     if verifies {
         verify::dependencies_and_page(checkout)?;
     }
+    if verifies && tier == Tier::Check {
+        verify::advisories(checkout)?;
+    }
     let mut nextest = Nextest::prepare(checkout, Profile::Dev)?;
     if tier == Tier::Test {
         nextest.pack()?;

@@ -8,9 +8,11 @@ use crate::checkout::Checkout;
 use crate::setup::{self, Purpose};
 use crate::{step, tidy, web};
 
+const FETCH_TIMEOUT: &str = "30s";
+
 pub fn run(checkout: &Checkout) -> Result<ExitCode> {
     setup::ensure(checkout, Purpose::Verify)?;
-    all([rust(checkout), dependencies_and_page(checkout)])?;
+    all([rust(checkout), dependencies_and_page(checkout), advisories(checkout)])?;
     step::announce("verify: all checks passed");
     Ok(ExitCode::SUCCESS)
 }
@@ -49,8 +51,25 @@ fn clippy(checkout: &Checkout) -> Result<()> {
     )
 }
 
-/// Checks bans, licences and sources. Advisories are left out: they need a database from the network that changes
-/// independently of us, and this check must give the same result tomorrow.
+/// Looks for known flaws in the dependencies. Their database changes independently of us, so this is not part of `test`,
+/// which must give the same result tomorrow.
+pub fn advisories(checkout: &Checkout) -> Result<()> {
+    let deny = setup::DENY.find(checkout)?;
+    let mut fetch = Command::new("timeout");
+    fetch.current_dir(&checkout.root).env("GIT_TERMINAL_PROMPT", "0");
+    fetch.arg(FETCH_TIMEOUT).arg(&deny).args(["fetch", "db"]);
+    if !fetch.output()?.status.success() {
+        step::announce("advisories are NOT checked: their database cannot be fetched ('cargo deny fetch db' says why)");
+        return Ok(());
+    }
+    let arguments = ["--log-level", "warn", "check", "advisories"];
+    step::run(
+        "cargo deny check advisories",
+        Command::new(deny).current_dir(&checkout.root).args(arguments),
+    )
+}
+
+/// Checks bans, licences and sources.
 fn dependencies(checkout: &Checkout) -> Result<()> {
     let mut deny = Command::new(setup::DENY.find(checkout)?);
     deny.current_dir(&checkout.root)

@@ -91,7 +91,8 @@ async fn get(
         progress.show(done_bytes, total_bytes);
     }
     file.keep().map_err(not_written)?;
-    let permissions = std::fs::Permissions::from_mode(mode & PERMISSIONS);
+    // A guest must not decide that other users of this machine may change the file.
+    let permissions = std::fs::Permissions::from_mode(mode & PERMISSIONS & !0o022);
     std::fs::set_permissions(&to, permissions).map_err(not_written)
 }
 

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use tokio::process::Command;
 use tokio::time::timeout;
 
+use super::sandbox;
 use crate::failure::Failure;
 use crate::vm::quoted_if_needed;
 
@@ -24,6 +25,8 @@ const PART_WITHIN: Duration = Duration::from_secs(600);
 
 #[derive(Debug)]
 pub struct Image {
+    /// The file or directory to which `qemu-img` is confined.
+    readable: PathBuf,
     path: PathBuf,
     modified: Option<SystemTime>,
     /// The block node that reads it.
@@ -107,8 +110,14 @@ fn file_node(path: &Path) -> Result<Value, Failure> {
     Ok(json!({ "driver": driver, "filename": whole.to_string_lossy() }))
 }
 
-async fn run(path: &Path, command: &mut Command) -> Result<Output, Failure> {
-    let ran = timeout(PART_WITHIN, command.stdin(Stdio::null()).kill_on_drop(true).output()).await;
+async fn run(path: &Path, command: &mut Command, reads: &Path, writes: Option<&Path>) -> Result<Output, Failure> {
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true);
+    let ran = async { sandbox::spawn(command, reads, writes)?.wait_with_output().await };
+    let ran = timeout(PART_WITHIN, ran).await;
     let output = ran.map_err(|late| failed(path, late))?;
     let output =
         output.map_err(|error| failed(path, format!("this needs qemu-img (apt install qemu-utils): {error}")))?;
@@ -119,8 +128,8 @@ async fn run(path: &Path, command: &mut Command) -> Result<Output, Failure> {
 }
 
 /// Returns what it prints.
-async fn qemu_img(path: &Path, command: &mut Command) -> Result<Vec<u8>, Failure> {
-    let output = run(path, command).await?;
+async fn qemu_img(path: &Path, command: &mut Command, reads: &Path, writes: Option<&Path>) -> Result<Vec<u8>, Failure> {
+    let output = run(path, command, reads, writes).await?;
     let said = String::from_utf8_lossy(&output.stderr);
     match output.status.success() {
         true => Ok(output.stdout),
@@ -180,10 +189,17 @@ impl Image {
     }
 
     async fn of(path: &Path, node: Value, is_trusted: bool) -> Result<Self, Failure> {
+        let whole = path.canonicalize().map_err(|error| failed(path, error))?;
+        let readable = match whole.parent() {
+            _ if is_trusted => PathBuf::from("/"),
+            // Its data may be in files beside it.
+            Some(directory) if node["driver"] == "vmdk" && node["file"]["driver"] != "raw" => directory.to_owned(),
+            _ => whole,
+        };
         let (modified, mut command) = (modified(path), Command::new("qemu-img"));
         command.args(["info", "--output=json"]).arg(format!("json:{node}"));
-        let info: Value =
-            serde_json::from_slice(&qemu_img(path, &mut command).await?).map_err(|error| failed(path, error))?;
+        let info: Value = serde_json::from_slice(&qemu_img(path, &mut command, &readable, None).await?)
+            .map_err(|error| failed(path, error))?;
         let details = &info["format-specific"]["data"];
         let is_member = node["file"]["driver"] == "raw";
         let extents = details["extents"].as_array().filter(|_| !is_member);
@@ -210,7 +226,10 @@ impl Image {
         let mut command = Command::new("qemu-img");
         command.args(["check", "-q"]).arg(format!("json:{node}"));
         // It wastes space, or its format has no check.
-        if !matches!(run(path, &mut command).await?.status.code(), Some(0 | 3 | 63)) {
+        if !matches!(
+            run(path, &mut command, &readable, None).await?.status.code(),
+            Some(0 | 3 | 63)
+        ) {
             return Err(failed(
                 path,
                 "it is damaged, or its end is missing: 'qemu-img check' says more",
@@ -219,6 +238,7 @@ impl Image {
         let size_bytes = info["virtual-size"].as_u64().filter(|size| *size > 0);
         Ok(Self {
             path: path.to_owned(),
+            readable,
             modified,
             node,
             size_bytes: size_bytes.ok_or_else(|| failed(path, "it is empty"))?,
@@ -239,7 +259,7 @@ impl Image {
             .args(["convert", "-O", "raw"])
             .arg(format!("json:{node}"))
             .arg(raw.path());
-        qemu_img(&self.path, &mut command).await?;
+        qemu_img(&self.path, &mut command, &self.readable, Some(raw.path())).await?;
         Ok(Part {
             file: raw.into_file(),
             start,

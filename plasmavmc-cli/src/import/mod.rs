@@ -14,6 +14,7 @@ mod libvirt;
 mod ovf;
 mod proxmox;
 mod proxmox_host;
+mod sandbox;
 mod upload;
 
 use plasmavmc_proto::api::{self, CreateVmRequest, DiskLocation, ListVmsRequest, disk_location::Location};

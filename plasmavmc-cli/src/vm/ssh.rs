@@ -15,6 +15,21 @@ use crate::show::addresses;
 
 pub async fn run(context: &Context, args: SshArgs) -> Result<(), Failure> {
     let vm = current(context, &format!("look at vm {}", args.vm), &args.vm).await?;
+    let user = args
+        .user
+        .or_else(|| Some(vm.spec.as_ref()?.cloud_init.as_ref()?.user.clone()))
+        .unwrap_or_default();
+    // ssh passes these to a shell, or takes them for options. Some of them come from the guest.
+    let is_hostile = |word: &&String| word.starts_with('-') || !word.chars().all(is_plain);
+    if let Some(word) = [&vm.name, &vm.id, &user]
+        .into_iter()
+        .chain(vm.guest_addresses.first())
+        .find(is_hostile)
+    {
+        return Err(Failure::Usage(format!(
+            "ssh is not run with {word:?}, which is no valid name or address"
+        )));
+    }
     let program = std::env::current_exe().map_err(|error| Failure::io("find this program", error))?;
     let servers: Vec<&str> = context.client.servers().iter().map(|server| server.address()).collect();
     // ssh replaces what follows a percent sign.
@@ -42,7 +57,6 @@ pub async fn run(context: &Context, args: SshArgs) -> Result<(), Failure> {
     for key in own_private_keys(&cloud_init.ssh_keys) {
         ssh.arg("-i").arg(key);
     }
-    let user = args.user.unwrap_or(cloud_init.user);
     if !user.is_empty() {
         ssh.arg("-l").arg(user);
     }
@@ -56,9 +70,12 @@ pub fn quoted(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }
 
-/// The same, but without quotes if none are needed.
+fn is_plain(c: char) -> bool {
+    c.is_ascii_alphanumeric() || "-_./=:,@+".contains(c)
+}
+
+/// One word for a shell, without quotes if none are needed.
 pub fn quoted_if_needed(word: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./=:,@+".contains(c);
     match !word.is_empty() && word.chars().all(is_plain) {
         true => word.to_owned(),
         false => quoted(word),

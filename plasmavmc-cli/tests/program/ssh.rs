@@ -165,3 +165,28 @@ async fn ssh_reaches_the_guest_through_this_program() {
     let port = Some(connect_request::Target::Port(2222));
     assert_eq!((connected.id.as_str(), connected.target), ("web", port));
 }
+
+#[tokio::test]
+async fn ssh_is_not_run_with_a_name_that_is_an_option_or_a_command() {
+    for name in ["-oSendEnv=x", "`id`"] {
+        let fake = Fake::answering(move |_, _| {
+            one(&Vm {
+                name: name.to_owned(),
+                ..web()
+            })
+        })
+        .await;
+        let home = tempfile::tempdir().unwrap();
+        let logging_in = Command::new(env!("CARGO_BIN_EXE_plasmavmc"))
+            .args(["--server", &fake.address, "vm", "ssh", "web"])
+            .env("HOME", home.path())
+            .env("PATH", home.path())
+            .output();
+        let output = tokio::time::timeout(WITHIN, logging_in)
+            .await
+            .expect("it ends")
+            .unwrap();
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert!(errors.contains("no valid name or address"), "{errors}");
+    }
+}

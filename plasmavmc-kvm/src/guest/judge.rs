@@ -217,7 +217,11 @@ impl Said {
             };
             let value: String = value.trim().chars().filter(|c| !c.is_control()).take(LONGEST).collect();
             match name {
-                "failed" => said.failed_units.push(value),
+                // People copy a command with it into a shell.
+                "failed" => {
+                    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:@".contains(c);
+                    said.failed_units.push(value.replace(|c| !is_plain(c), "_"));
+                }
                 _ => drop(said.values.insert(name.to_owned(), value)),
             }
         }
@@ -442,5 +446,12 @@ mod tests {
         check(closed(false), &[Part::Shutdown]);
         let hangs = trouble_of("web", Silence::Hangs);
         assert!(hangs.remedy.contains("'plasmavmc vm reset web'"), "{hangs:?}");
+    }
+
+    #[test]
+    fn the_name_of_a_unit_cannot_add_a_command_to_the_advice() {
+        let said = Said::read(b"init=systemd\nfailed=a;reboot $(id).service\n");
+        let found = format!("{:?}", systemd("web", &said, &mut Vec::new()));
+        assert!(found.contains("systemctl status a_reboot___id_.service"), "{found}");
     }
 }

@@ -541,7 +541,7 @@ pub enum BrowserError {
     LinkRefused,
     #[error("the name or the password is wrong")]
     WrongPassword,
-    #[error("too many passwords came from your address: try again in a minute")]
+    #[error("too many wrong passwords, from your address or for this user: try again in a minute")]
     TooManyPasswords,
 }
 

@@ -32,14 +32,24 @@ const PASSWORD_LETTERS: std::ops::RangeInclusive<usize> = 8..=256;
 /// One address may try so many wrong passwords in this time.
 const TRIES: u32 = 10;
 const TRIES_WITHIN: Duration = Duration::from_secs(60);
-/// So many addresses are counted. More are refused, until the time of some is over.
-const ADDRESSES: usize = 1000;
+/// All addresses together may try so many for one user. It is more, so that one address cannot lock a user out.
+const TRIES_PER_USER: u32 = 3 * TRIES;
+/// So many addresses and users are counted. More are refused, until the time of some is over.
+const COUNTED: usize = 2000;
+
+/// Whose tries are counted.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+enum Counted {
+    Address(IpAddr),
+    /// Whether the user exists or not. `None`: the name is invalid.
+    User(Option<UserName>),
+}
 
 /// Checks passwords. Clones share the limits.
 #[derive(Debug, Clone, Default)]
 pub struct Passwords {
-    /// Since when each address has tried, and how often.
-    tries: Arc<Mutex<HashMap<IpAddr, (Instant, u32)>>>,
+    /// Since when each has tried, and how often.
+    tries: Arc<Mutex<HashMap<Counted, (Instant, u32)>>>,
     /// One hash at a time: each takes 19 MiB.
     hashing: Arc<tokio::sync::Mutex<()>>,
 }
@@ -62,9 +72,18 @@ impl Passwords {
     }
 
     /// Fails unless the user exists and has this password.
-    async fn check<T>(&self, request: &Request<T>, user: Option<&User>, password: &str) -> Result<(), ApiError> {
-        let from = address_of(request);
-        self.count_try(from)?;
+    async fn check<T>(
+        &self,
+        request: &Request<T>,
+        name: &str,
+        user: Option<&User>,
+        password: &str,
+    ) -> Result<(), ApiError> {
+        let counted = [
+            Counted::Address(address_of(request)),
+            Counted::User(UserName::new(name).ok()),
+        ];
+        counted.iter().try_for_each(|counted| self.count_try(counted))?;
         let Some(hash) = user.and_then(|user| user.password_hash.clone()) else {
             // This takes as long.
             return self.hash(password).await.and(Err(BrowserError::WrongPassword.into()));
@@ -73,23 +92,29 @@ impl Passwords {
         let verified = self.work(move || Argon2::default().verify_password(password.as_bytes(), hash.as_str()));
         verified.await?.map_err(|_| BrowserError::WrongPassword)?;
         // Only this try: who knows one password must not get more tries at others.
-        self.tries
-            .lock()
-            .entry(from)
-            .and_modify(|(_, count)| *count = count.saturating_sub(1));
+        for counted in counted {
+            self.tries
+                .lock()
+                .entry(counted)
+                .and_modify(|(_, count)| *count = count.saturating_sub(1));
+        }
         Ok(())
     }
 
-    fn count_try(&self, from: IpAddr) -> Result<(), ApiError> {
+    fn count_try(&self, counted: &Counted) -> Result<(), ApiError> {
+        let most = match counted {
+            Counted::Address(_) => TRIES,
+            Counted::User(_) => TRIES_PER_USER,
+        };
         let mut tries = self.tries.lock();
         tries.retain(|_, (since, _)| since.elapsed() < TRIES_WITHIN);
         if tries
-            .get(&from)
-            .map_or(tries.len() >= ADDRESSES, |(_, count)| *count >= TRIES)
+            .get(counted)
+            .map_or(tries.len() >= COUNTED, |(_, count)| *count >= most)
         {
             return Err(BrowserError::TooManyPasswords.into());
         }
-        tries.entry(from).or_insert((Instant::now(), 0)).1 += 1;
+        tries.entry(counted.clone()).or_insert((Instant::now(), 0)).1 += 1;
         Ok(())
     }
 }
@@ -150,14 +175,17 @@ pub async fn set_password(
         .read(|view| user_named(view, name))
         .ok_or_else(unknown)?;
     if browser.is_some() && caller.who == name.as_str() && user.password_hash.is_some() {
-        match passwords.check(request, Some(&user), current_password).await {
+        match passwords
+            .check(request, name.as_str(), Some(&user), current_password)
+            .await
+        {
             Err(ApiError::Browser(BrowserError::WrongPassword)) => return Err(field("current_password", "is wrong")),
             checked => checked?,
         }
     }
     if caller.role < Role::Admin {
         // Others would wait for these hashes.
-        passwords.count_try(address_of(request))?;
+        passwords.count_try(&Counted::Address(address_of(request)))?;
     }
     let password_hash = match password.as_str() {
         "" => None,
@@ -247,7 +275,7 @@ pub async fn log_in(
         let found = place.backend.cache.read(|view| user_named(view, name));
         let found = found.filter(|(_, user)| !user.is_expired(wall_ms()));
         passwords
-            .check(request, found.as_ref().map(|(_, user)| user), password)
+            .check(request, name, found.as_ref().map(|(_, user)| user), password)
             .await?;
         let (name, user) = found.ok_or(BrowserError::WrongPassword)?;
         let login = Login {
@@ -330,10 +358,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn one_address_gets_ten_tries_in_a_minute() {
         let passwords = Passwords::default();
-        let [one, other] = [1, 2].map(|last| IpAddr::from([10, 0, 0, last]));
+        let [one, other] = &[1, 2].map(|last| Counted::Address(IpAddr::from([10, 0, 0, last])));
         assert!((0..TRIES).all(|_| passwords.count_try(one).is_ok()));
         assert!(passwords.count_try(one).is_err() && passwords.count_try(other).is_ok());
         tokio::time::advance(TRIES_WITHIN).await;
         assert!(passwords.count_try(one).is_ok());
+    }
+
+    #[tokio::test]
+    async fn many_addresses_share_the_tries_for_one_user() {
+        let passwords = Passwords::default();
+        let alice = Counted::User(UserName::new("alice").ok());
+        assert!((0..TRIES_PER_USER).all(|_| passwords.count_try(&alice).is_ok()));
+        let refused = passwords.check(&Request::new(()), "alice", None, "guess").await;
+        assert_eq!(refused, Err(BrowserError::TooManyPasswords.into()));
     }
 }

@@ -128,7 +128,7 @@ pub struct VmSettings {
     /// How much of the memory that is not reserved may be promised to VMs
     #[arg(long, value_name = "PERCENT", default_value = "100", value_parser = value_parser!(u32).range(1..=10_000))]
     pub memory_percent: u32,
-    /// User that QEMU runs as, where this program is root
+    /// User that QEMU runs as, where this program is root. VMs with disks or images do not start with it
     #[arg(long, value_name = "USER", value_parser = owner::find)]
     pub run_as: Option<Owner>,
     /// The cgroup (version 2) below which each VM gets its own

@@ -1,6 +1,8 @@
 //! What must exist before anything runs: directories, and the claim to them.
 
+use std::fs::Permissions;
 use std::io;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use chainfire::claim::{Claim, ClaimError, claim};
@@ -43,6 +45,12 @@ pub fn prepare_for_vms(config: &Config) -> Result<(), GroundError> {
         .filter(|pool| pool.path.starts_with(&directories.state));
     for pool in own {
         make(&pool.path)?;
+        // Others cannot list it. The program that converts an image runs as another user, and has to pass through.
+        let hidden = std::fs::set_permissions(&pool.path, Permissions::from_mode(0o711));
+        hidden.map_err(|source| GroundError::Io {
+            path: pool.path.clone(),
+            source,
+        })?;
     }
     Ok(())
 }

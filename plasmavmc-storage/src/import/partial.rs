@@ -108,11 +108,11 @@ impl Partial {
         Ok(Some(user))
     }
 
-    /// Gives the image its name in the pool, write-protected. If the pool has it already, that one stays.
+    /// Gives the image its name in the pool, write-protected and unreadable for others. If the pool has it already, that one stays.
     pub fn publish(self, target: &Path) -> io::Result<()> {
         // Fails where `give_away` had no effect.
         let _ = fchown(&*self.image, Some(geteuid().as_raw()), Some(getegid().as_raw()));
-        self.image.set_permissions(Permissions::from_mode(0o444))?;
+        self.image.set_permissions(Permissions::from_mode(0o400))?;
         self.image.sync_all()?;
         if !target.try_exists()? {
             fs::rename(self.directory.join(IMAGE), target)?;
