@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
+use jiff::tz::TimeZone;
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{
     AddBackupTargetRequest, AddBackupTargetResponse, AgentPolicy, BackupPlan, BackupState, CheckBackupTargetRequest,
@@ -387,6 +388,9 @@ fn plan_of(args: PlanArgs) -> BackupPlan {
         labels: args.labels.into_iter().collect(),
         every_s: args.every.as_secs(),
         at_s: args.at,
+        time_zone: args
+            .time_zone
+            .unwrap_or_else(|| TimeZone::system().iana_name().unwrap_or_default().to_owned()),
         keep_last: args.keep_last,
         keep_daily: args.keep_daily,
         keep_weekly: args.keep_weekly,

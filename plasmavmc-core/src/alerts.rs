@@ -8,26 +8,13 @@ use std::collections::BTreeMap;
 use plasmavmc_types::{HostId, VmId, VmState};
 
 use crate::copies::Known;
+use crate::problem::{BySubject, LONG_MS, Problem, SHORT_MS};
 use crate::view::{ClusterView, Heard};
 use crate::visible::{self, HostState};
 
-/// A server that restarts is back by then.
-const SHORT_MS: u64 = 10_000;
-/// What usually heals by itself gets this long.
-const LONG_MS: u64 = 5 * 60_000;
 /// A pool is low with less than this part free, until it has somewhat more again.
 const LOW_PERCENT: [u64; 2] = [15, 18];
 const CLOCK_OFF_MS: u64 = 30_000;
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Problem {
-    pub text: String,
-    /// It is reported once it has lasted this long.
-    pub after_ms: u64,
-}
-
-/// Problems, or their texts, by subject.
-pub type BySubject<T> = BTreeMap<String, T>;
 
 /// All problems now. `clocks` says how far the clocks of other hosts are from this one's.
 pub fn problems(
@@ -35,8 +22,9 @@ pub fn problems(
     heard: &Heard,
     clocks: &BTreeMap<HostId, u64>,
     open: &BySubject<String>,
+    now_ms: u64,
 ) -> BySubject<Problem> {
-    let mut found = BySubject::new();
+    let mut found = crate::backups::problems(view, now_ms);
     let mut add = |subject: String, after_ms: u64, text: String| found.insert(subject, Problem { text, after_ms });
     for (id, host) in view.hosts.iter().filter(|(_, host)| host.record.is_some()) {
         let (name, shown) = (view.host_name(*id), visible::host(view, heard, *id));
@@ -64,9 +52,6 @@ pub fn problems(
                 add(subject, SHORT_MS, text);
             }
         }
-    }
-    for (subject, text) in crate::backups::problems(view) {
-        add(subject, LONG_MS, text);
     }
     for id in view.vms.keys() {
         let Some((kind, after_ms, what)) = of_vm(view, heard, *id) else {
@@ -148,6 +133,7 @@ mod tests {
             &cluster.heard,
             &[(host_id(2), clock_off_ms)].into(),
             &open,
+            0,
         );
         found.into_values().map(|problem| problem.text).collect()
     }

@@ -1,15 +1,16 @@
 //! Which backups and tests are due, and what is wrong with them.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
 use plasmavmc_types::{
     BackupFailure, BackupPlan, BackupState, Disk, DiskWork, HostId, LastBackup, OperationId, RepositoryWork, ShortName,
-    Task, VmId, VmRecord, VmSpec,
+    Task, VmId, VmName, VmRecord,
 };
 
 use crate::points::{self, AtHome};
+use crate::problem::{BySubject, LONG_MS, Problem, SHORT_MS};
 use crate::view::ClusterView;
 
 /// The label of a VM that exists only to boot a backup. Its value is the VM's id, which is also that of the job.
@@ -24,20 +25,23 @@ const USUAL_PERCENT: u32 = 5;
 /// However busy the guests keep the storage, the backup has to end.
 const SLOWEST_BLOCK: Duration = Duration::from_millis(500);
 
-/// People may give a VM these labels, but hardly with this value.
-fn is_marked(vm: VmId, spec: &VmSpec, label: &str) -> bool {
-    let mut labels = spec.labels.iter();
-    labels.any(|(key, value)| key.as_str() == label && value.as_str() == vm.to_string())
+/// A backup may be this much older than the interval of its plan, or twice as old if the interval is shorter.
+const GRACE_MS: u64 = 6 * 3_600_000;
+
+/// Whoever protects such a VM, or removes its label, keeps it as an ordinary one.
+fn is_marked(record: &VmRecord, label: &str) -> bool {
+    let spec = record.spec();
+    record.was_made_temporary() && !spec.protected && spec.labels.keys().any(|key| key.as_str() == label)
 }
 
 /// Whether a VM only shows what is in a backup.
-pub fn is_temporary(vm: VmId, spec: &VmSpec) -> bool {
-    is_marked(vm, spec, TEST_LABEL) || is_marked(vm, spec, OPEN_LABEL)
+pub fn is_temporary(record: &VmRecord) -> bool {
+    is_marked(record, TEST_LABEL) || is_marked(record, OPEN_LABEL)
 }
 
 /// Whether a VM has data of its own.
 pub fn is_worth_saving(record: &VmRecord) -> bool {
-    !record.is_deleted() && !is_temporary(record.id(), record.spec()) && !record.spec().own_volumes().is_empty()
+    !record.is_deleted() && !is_temporary(record) && !record.spec().own_volumes().is_empty()
 }
 
 /// The temporary VMs that this host has to delete.
@@ -46,38 +50,54 @@ pub fn expired_vms(view: &ClusterView, host: HostId, now_ms: u64) -> Vec<VmId> {
         let (vm, job) = (record.id(), OperationId::from_uuid(record.id().as_uuid()));
         let has_ended = view.jobs.get(&job).is_none_or(|job| job.value.is_ended());
         let is_old = now_ms.saturating_sub(record.created_at_ms()) >= DAY_MS;
-        let has = |label| is_marked(vm, record.spec(), label);
+        let has = |label| is_marked(record, label);
         let is_here = view.vms.get(&vm).is_some_and(|vm| vm.concerns(host));
         is_here && !record.is_deleted() && (has_ended && has(TEST_LABEL) || is_old && has(OPEN_LABEL))
     };
     view.vm_records().filter(is_left).map(VmRecord::id).collect()
 }
 
-/// The plans of a VM, by target. If several write to one target, the first one counts.
-pub fn plans_of<'a>(
-    view: &'a ClusterView,
-    record: &VmRecord,
-) -> BTreeMap<&'a ShortName, (&'a ShortName, &'a BackupPlan)> {
-    let spec = record.spec();
+/// The plans of a VM, with their names. Each makes and keeps its own backups.
+pub fn plans_of<'a>(view: &'a ClusterView, record: &VmRecord) -> Vec<(&'a ShortName, &'a BackupPlan)> {
     let is_saved = is_worth_saving(record);
-    let plans = view.backup_plans.iter().rev().map(|(name, plan)| (name, &plan.value));
-    let plans = plans.filter(|(_, plan)| is_saved && plan.covers(spec));
-    plans.map(|(name, plan)| (&plan.target, (name, plan))).collect()
+    let plans = view.backup_plans.iter().map(|(name, plan)| (name, &plan.value));
+    plans
+        .filter(|(_, plan)| is_saved && plan.covers(record.id(), record.spec()))
+        .collect()
 }
 
-/// When the latest backup of a plan became due.
-fn due_since_ms(plan: &BackupPlan, now_ms: u64) -> u64 {
-    let every_ms = plan.every_s.get().saturating_mul(1000);
-    let offset_ms = plan.at_s.saturating_mul(1000) % every_ms;
-    now_ms - now_ms.saturating_sub(offset_ms) % every_ms
+/// The VMs that a plan names, by their current names.
+pub fn named_vms(view: &ClusterView, plan: &BackupPlan) -> Vec<VmName> {
+    let current = |name: &VmName| {
+        let record = plan.vm_ids.get(name).and_then(|id| view.vms.get(id)?.record.as_ref());
+        let renamed = record.filter(|record| !record.value.is_deleted());
+        let renamed = renamed
+            .map(|record| record.value.spec().name.clone())
+            .filter(|now| now != name);
+        let own = (renamed.is_none() || view.names.contains_key(name)).then(|| name.clone());
+        own.into_iter().chain(renamed)
+    };
+    plan.vms.iter().flat_map(current).collect()
 }
 
-fn is_backup_due(plan: &BackupPlan, state: &BackupState, now_ms: u64) -> bool {
-    let since_ms = due_since_ms(plan, now_ms);
-    // A time in the future comes from a clock that was wrong, and must not stop backups until then.
-    let is_recent = |at_ms: u64| (since_ms..now_ms + DAY_MS).contains(&at_ms);
-    let is_done = state.last.as_ref().is_some_and(|last| is_recent(last.created_at_ms));
-    let waits = |failure: &BackupFailure| is_recent(failure.at_ms) && now_ms < failure.at_ms + RETRY_MS;
+/// When the latest backup of a plan became due. `utc_offset_s` is that of its time zone.
+fn due_since_ms(plan: &BackupPlan, now_ms: u64, utc_offset_s: i32) -> u64 {
+    let every_ms = i128::from(plan.every_s.get()) * 1000;
+    let at_ms = (i128::from(plan.at_s) - i128::from(utc_offset_s)) * 1000;
+    let since_ms = i128::from(now_ms) - (i128::from(now_ms) - at_ms).rem_euclid(every_ms);
+    u64::try_from(since_ms).unwrap_or(0)
+}
+
+/// When a plan has made its last backup of a VM. A time in the future comes from a clock that was wrong, and must not stop
+/// backups until then.
+fn last_of_plan_ms(plan: &ShortName, state: &BackupState, now_ms: u64) -> Option<u64> {
+    let last_ms = state.planned_at_ms.get(plan).copied();
+    last_ms.filter(|last_ms| state.last.is_some() && *last_ms < now_ms + GRACE_MS)
+}
+
+fn is_backup_due(plan: &ShortName, since_ms: u64, state: &BackupState, now_ms: u64) -> bool {
+    let is_done = last_of_plan_ms(plan, state, now_ms).is_some_and(|last_ms| last_ms >= since_ms);
+    let waits = |failure: &BackupFailure| failure.at_ms >= since_ms && now_ms.abs_diff(failure.at_ms) < RETRY_MS;
     !is_done && !state.failure.as_ref().is_some_and(waits)
 }
 
@@ -95,7 +115,8 @@ fn is_test_due(plan: &BackupPlan, state: &BackupState, now_ms: u64) -> bool {
 }
 
 /// The next job that plans want from this host: the backup that is oldest, and tests only when no backup is due.
-pub fn due(view: &ClusterView, host: HostId, now_ms: u64) -> Option<Task> {
+/// `utc_offset_s` gives the current offset of a time zone.
+pub fn due(view: &ClusterView, host: HostId, now_ms: u64, utc_offset_s: impl Fn(&str) -> i32) -> Option<Task> {
     let open = view.jobs.values().map(|job| &job.value).filter(|job| !job.is_ended());
     let is_planned = |task: &Task| {
         matches!(
@@ -110,15 +131,16 @@ pub fn due(view: &ClusterView, host: HostId, now_ms: u64) -> Option<Task> {
     let mut due = Vec::new();
     for record in view.vm_records() {
         let plans = plans_of(view, record).into_iter();
-        for (target, (name, plan)) in plans.filter(|(_, (_, plan))| running < plan.at_once.get() as usize) {
+        for (name, plan) in plans.filter(|(_, plan)| running < plan.at_once.get() as usize) {
             let vm = record.id();
             let Some(home) = AtHome::of(view, vm).ok().filter(|home| home.host == host) else {
                 continue;
             };
-            let state = points::of(view, vm).backups.remove(target).unwrap_or_default();
-            let (target, plan_name) = (target.clone(), Some(name.clone()));
-            let (work, order) = if is_backup_due(plan, &state, now_ms) {
-                let last_ms = state.last.map_or(0, |last| last.created_at_ms);
+            let state = points::of(view, vm).backups.remove(&plan.target).unwrap_or_default();
+            let (target, plan_name) = (plan.target.clone(), Some(name.clone()));
+            let since_ms = due_since_ms(plan, now_ms, plan.time_zone.as_deref().map_or(0, &utc_offset_s));
+            let (work, order) = if is_backup_due(name, since_ms, &state, now_ms) {
+                let last_ms = last_of_plan_ms(name, &state, now_ms).unwrap_or(0);
                 (
                     DiskWork::Backup {
                         target,
@@ -179,46 +201,126 @@ pub fn is_in_use(view: &ClusterView, name: &ShortName) -> bool {
 }
 
 /// What people have to know, by subject.
-pub fn problems(view: &ClusterView) -> BTreeMap<String, String> {
-    let mut found = BTreeMap::new();
+pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
+    let mut found = BySubject::new();
+    let mut add =
+        |subject: String, after_ms: u64, text: String| drop(found.insert(subject, Problem { text, after_ms }));
     for (name, target) in &view.backup_targets {
         if !target.value.is_key_confirmed {
             let text = format!(
                 "without its key, nobody can read backup target {name} once this cluster is lost. Keep a copy elsewhere, \
                  and confirm it: 'plasmavmc backup target confirm {name}'"
             );
-            found.insert(format!("key {name}"), text);
+            add(format!("key {name}"), LONG_MS, text);
         }
         if !target.value.problem.is_empty() {
-            let text = format!("backup target {name}: {}", target.value.problem);
-            found.insert(format!("target {name}"), text);
+            add(
+                format!("target {name}"),
+                LONG_MS,
+                format!("backup target {name}: {}", target.value.problem),
+            );
+        }
+    }
+    for (name, plan) in &view.backup_plans {
+        if let Some(why) = unmatched(view, &plan.value) {
+            let text =
+                format!("backup plan {name} {why}: change it with 'plasmavmc backup plan set {name}', or delete it");
+            add(format!("plan {name}"), SHORT_MS, text);
         }
     }
     for record in view.vm_records() {
         let (vm, name) = (record.id(), &record.spec().name);
-        for (target, (plan, _)) in plans_of(view, record) {
+        let mut plans = plans_of(view, record);
+        // Of the plans for one target, the one with the shortest interval has the last word.
+        plans.sort_by_key(|(_, plan)| Reverse(plan.every_s));
+        for (plan_name, plan) in plans {
+            let target = &plan.target;
             let state = points::of(view, vm).backups.remove(target).unwrap_or_default();
-            let work = DiskWork::Backup {
-                target: target.clone(),
-                plan: Some(plan.clone()),
-            };
-            let refused = AtHome::of(view, vm).ok().and_then(|home| home.admit(&work).err());
-            let lasting = refused.filter(|refused| refused.code == crate::code::Code::FailedPrecondition);
-            let failure = state.failure.map(|failure| failure.text);
-            if let Some(why) = lasting.map(|refused| refused.message).or(failure) {
-                let text = format!("the backup of VM {name} to {target} fails: {why}");
-                found.insert(format!("backup {vm} {target}"), text);
+            let subject = format!("backup {vm} {target}");
+            match (
+                overdue(view, record, (plan_name, plan), &state, now_ms),
+                obstacle(view, vm, target, &state),
+            ) {
+                (Some(late), why) => {
+                    let why = why.map(|why| format!(": {why}")).unwrap_or_default();
+                    add(
+                        subject,
+                        SHORT_MS,
+                        format!("the backup of VM {name} to {target} is overdue. {late}{why}"),
+                    );
+                }
+                (None, Some(why)) => add(
+                    subject,
+                    LONG_MS,
+                    format!("the backup of VM {name} to {target} fails: {why}"),
+                ),
+                (None, None) => {}
             }
             if let Some(failure) = state.test_failure {
                 let text = format!(
                     "the backup of VM {name} in {target} has failed its test: {}",
                     failure.text
                 );
-                found.insert(format!("test {vm} {target}"), text);
+                add(format!("test {vm} {target}"), LONG_MS, text);
             }
         }
     }
     found
+}
+
+/// Why a plan does not save what it was set for.
+fn unmatched(view: &ClusterView, plan: &BackupPlan) -> Option<String> {
+    if let Some(missing) = named_vms(view, plan)
+        .iter()
+        .find(|name| !view.names.contains_key(*name))
+    {
+        return Some(format!("names VM {missing}, which does not exist"));
+    }
+    let is_covered = |record: &VmRecord| is_worth_saving(record) && plan.covers(record.id(), record.spec());
+    let selects = !plan.vms.is_empty() || !plan.labels.is_empty();
+    (selects && !view.vm_records().any(is_covered)).then(|| "matches no VM with a disk".to_owned())
+}
+
+/// Goes by the age of the last backup alone, so it also notices causes that nobody has thought of.
+fn overdue(
+    view: &ClusterView,
+    record: &VmRecord,
+    (name, plan): (&ShortName, &BackupPlan),
+    state: &BackupState,
+    now_ms: u64,
+) -> Option<String> {
+    let every_ms = plan.every_s.get().saturating_mul(1000);
+    let is_late = |since_ms: u64| now_ms.saturating_sub(since_ms) > every_ms.saturating_add(every_ms.min(GRACE_MS));
+    if let Some(last_ms) = last_of_plan_ms(name, state, now_ms) {
+        let minutes = now_ms.saturating_sub(last_ms) / 60_000;
+        return is_late(last_ms).then(|| {
+            format!(
+                "Plan {name} made the last one {} h {} min ago",
+                minutes / 60,
+                minutes % 60
+            )
+        });
+    }
+    // A VM gets its disks at its first start. An old VM may have come into the plan just now.
+    let status = view.vms.get(&record.id()).and_then(|vm| vm.status.as_ref());
+    let has_data = status.is_some_and(|status| !status.value.volumes.is_empty());
+    let is_first_under_way = state.failure.is_none()
+        && points::jobs_of(view, record.id())
+            .any(|(job, work)| matches!(work, DiskWork::Backup { .. }) && !is_late(job.created_at_ms));
+    let since_ms = record.created_at_ms().max(plan.created_at_ms.unwrap_or(0));
+    (has_data && !is_first_under_way && is_late(since_ms)).then(|| format!("Plan {name} has made none yet"))
+}
+
+/// What is known to keep a VM from being backed up.
+fn obstacle(view: &ClusterView, vm: VmId, target: &ShortName, state: &BackupState) -> Option<String> {
+    let work = DiskWork::Backup {
+        target: target.clone(),
+        plan: None,
+    };
+    let refused = AtHome::of(view, vm).ok().and_then(|home| home.admit(&work).err());
+    let lasting = refused.filter(|refused| refused.code == crate::code::Code::FailedPrecondition);
+    let failure = state.failure.as_ref().map(|failure| failure.text.clone());
+    lasting.map(|refused| refused.message).or(failure)
 }
 
 /// The job from whose seal on the changes of a disk are enough for its next backup. `saved_bytes` is the size of the disk

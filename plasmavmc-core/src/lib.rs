@@ -62,6 +62,7 @@ pub mod originals;
 pub mod placement;
 pub mod plan;
 pub mod points;
+pub mod problem;
 pub mod protection;
 pub mod ready;
 pub mod reconcile;

@@ -33,3 +33,9 @@ pub fn time_text(wall_ms: u64) -> String {
     let time = std::time::UNIX_EPOCH + std::time::Duration::from_millis(wall_ms);
     humantime::format_rfc3339_seconds(time).to_string()
 }
+
+/// How far a time zone is ahead of UTC now. `None`: this host does not know it.
+pub fn utc_offset_s(zone: &str) -> Option<i32> {
+    let now = jiff::Timestamp::from_millisecond(wall_ms().cast_signed()).ok()?;
+    Some(jiff::tz::TimeZone::get(zone).ok()?.to_offset(now).seconds())
+}

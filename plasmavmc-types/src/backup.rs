@@ -6,7 +6,7 @@ use std::num::{NonZeroU32, NonZeroU64};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{LabelKey, LabelValue, ShortName, VmName, VmSpec};
+use crate::{LabelKey, LabelValue, ShortName, VmId, VmName, VmSpec};
 
 /// How to open a repository in restic's format.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,10 +59,19 @@ pub struct BackupPlan {
     pub target: ShortName,
     /// Empty: all that have the labels.
     pub vms: Vec<VmName>,
+    /// The VMs that had these names when the plan was set. They stay in it if they are renamed.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub vm_ids: BTreeMap<VmName, VmId>,
     pub labels: BTreeMap<LabelKey, LabelValue>,
     pub every_s: NonZeroU64,
-    /// One of the backups is due this long after midnight UTC.
+    /// One of the backups is due this long after midnight.
     pub at_s: u64,
+    /// Such as `Europe/Berlin`. `None`: UTC.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time_zone: Option<String>,
+    /// A VM without a backup is not overdue before some time after this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created_at_ms: Option<u64>,
     pub keep: Keep,
     /// How often the newest backup is booted. `None`: never.
     pub test_every_s: Option<NonZeroU64>,
@@ -71,12 +80,13 @@ pub struct BackupPlan {
 }
 
 impl BackupPlan {
-    pub fn covers(&self, spec: &VmSpec) -> bool {
+    pub fn covers(&self, vm: VmId, spec: &VmSpec) -> bool {
         let has_labels = self
             .labels
             .iter()
             .all(|(key, value)| spec.labels.get(key) == Some(value));
-        has_labels && (self.vms.is_empty() || self.vms.contains(&spec.name))
+        let is_named = self.vms.contains(&spec.name) || self.vm_ids.values().any(|id| *id == vm);
+        has_labels && (self.vms.is_empty() || is_named)
     }
 }
 

@@ -72,6 +72,9 @@ impl Consistency {
 #[serde(default)]
 pub struct BackupState {
     pub last: Option<LastBackup>,
+    /// When each plan has made its last one.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub planned_at_ms: BTreeMap<ShortName, u64>,
     /// Since the last success.
     pub failure: Option<BackupFailure>,
     /// The newest backup that is known to boot.

@@ -42,6 +42,9 @@ pub struct VmRecordParts {
     /// Raw volumes that the VM could write in earlier generations: see [`VmRecord::raw_volumes`].
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub former_raw_volumes: BTreeSet<Volume>,
+    /// The cluster has made the VM to test or open a backup.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub temporary: bool,
 }
 
 impl VmRecordParts {
@@ -57,6 +60,7 @@ impl VmRecordParts {
             keeps_disks: false,
             created_at_ms: 0,
             former_raw_volumes: BTreeSet::new(),
+            temporary: false,
         }
     }
 }
@@ -150,6 +154,17 @@ impl VmRecord {
         checks.require_at_most("removed raw disks", former.len(), MAX_FORMER_RAW_VOLUMES);
         checks.finish(())?;
         self.changed(|parts| (parts.spec, parts.former_raw_volumes) = (spec, former))
+    }
+
+    /// See [`VmRecordParts::temporary`].
+    #[must_use]
+    pub fn into_temporary(mut self) -> Self {
+        self.0.temporary = true;
+        self
+    }
+
+    pub fn was_made_temporary(&self) -> bool {
+        self.0.temporary
     }
 
     pub fn with_power(&self, power: PowerWanted) -> Result<Self, Invalid> {

@@ -291,9 +291,12 @@ pub struct PlanArgs {
     /// How often
     #[arg(long, value_name = "TIME", default_value = "24h", value_parser = parse_duration)]
     pub every: Duration,
-    /// When one of the backups is due, in UTC
+    /// When one of the backups is due
     #[arg(long, value_name = "HH:MM", default_value = "02:00", value_parser = parse_time_of_day)]
     pub at: u64,
+    /// The time zone of --at, such as Europe/Berlin [default: that of this machine]
+    #[arg(long, value_name = "ZONE")]
+    pub time_zone: Option<String>,
     /// Keep so many of the newest backups of each VM
     #[arg(long, value_name = "N", default_value_t = Keep::USUAL.last)]
     pub keep_last: u32,

@@ -118,7 +118,7 @@ pub fn targets_table(targets: &[BackupTarget], colours: bool) -> String {
 }
 
 pub fn plans_table(plans: &[BackupPlan], colours: bool) -> String {
-    let mut table = Table::new(&["NAME", "TARGET", "VMS", "EVERY", "AT (UTC)", "KEEPS", "TESTS EVERY"]);
+    let mut table = Table::new(&["NAME", "TARGET", "VMS", "EVERY", "AT", "KEEPS", "TESTS EVERY"]);
     let time = |seconds| humantime::format_duration(std::time::Duration::from_secs(seconds)).to_string();
     for plan in plans {
         let labels = plan.labels.iter().map(|(key, value)| format!("{key}={value}"));
@@ -144,7 +144,7 @@ pub fn plans_table(plans: &[BackupPlan], colours: bool) -> String {
             }
             .into(),
             time(plan.every_s).into(),
-            format!("{:02}:{:02}", plan.at_s / 3600, plan.at_s / 60 % 60).into(),
+            format!("{:02}:{:02} {}", plan.at_s / 3600, plan.at_s / 60 % 60, plan.time_zone).into(),
             keeps
                 .map(|(count, word)| format!("{count} {word}"))
                 .collect::<Vec<_>>()

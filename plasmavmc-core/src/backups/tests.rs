@@ -1,3 +1,4 @@
+use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 
 use plasmavmc_types::{BackupTarget, BootedBackup, Keep, OperationState, Repository};
@@ -19,6 +20,9 @@ fn plan() -> BackupPlan {
         labels: BTreeMap::new(),
         every_s: NonZeroU64::new(DAY_MS / 1000).unwrap(),
         at_s: 7200,
+        vm_ids: BTreeMap::new(),
+        time_zone: None,
+        created_at_ms: None,
         keep: Keep::default(),
         test_every_s: NonZeroU64::new(7 * DAY_MS / 1000),
         at_once: NonZeroU32::MIN,
@@ -34,6 +38,7 @@ fn backed_up(created_at_ms: u64) -> BackupState {
             job,
             volumes: [].into(),
         }),
+        planned_at_ms: [(name("nightly"), created_at_ms)].into(),
         ..BackupState::default()
     }
 }
@@ -63,7 +68,10 @@ fn planned() -> Cluster {
 
 #[test]
 fn a_backup_is_due_once_in_each_period_and_again_soon_after_a_failure() {
-    let is_due = |state: &BackupState, hours: u64| is_backup_due(&plan(), state, TODAY_MS + hours * HOUR_MS);
+    let is_due = |state: &BackupState, hours: u64| {
+        let now_ms = TODAY_MS + hours * HOUR_MS;
+        is_backup_due(&name("nightly"), due_since_ms(&plan(), now_ms, 0), state, now_ms)
+    };
     assert!(is_due(&BackupState::default(), 1));
     let yesterday = backed_up(TODAY_MS - 21 * HOUR_MS);
     assert_eq!([1, 2, 23].map(|hours| is_due(&yesterday, hours)), [false, true, true]);
@@ -94,7 +102,7 @@ fn the_first_backup_is_tested_at_once_and_later_ones_in_their_time() {
 #[test]
 fn a_host_backs_up_its_own_vms_oldest_first_and_within_the_limit() {
     let now_ms = TODAY_MS + 3 * HOUR_MS;
-    let next = |cluster: &Cluster, host| due(&cluster.view, host_id(host), now_ms).map(|task| task.subject());
+    let next = |cluster: &Cluster, host| due(&cluster.view, host_id(host), now_ms, |_| 0).map(|task| task.subject());
     let mut cluster = planned();
     change(&mut cluster, 1, |points| {
         drop(points.backups.insert(name("nas"), backed_up(TODAY_MS)))
@@ -122,7 +130,7 @@ fn people_are_told_of_an_unconfirmed_key_and_of_failures() {
     change(&mut cluster, 2, |points| {
         points.backups.entry(name("nas")).or_default().failure = failed(1)
     });
-    let told: Vec<String> = problems(&cluster.view).into_values().collect();
+    let told: Vec<String> = told(&cluster, 1);
     assert_eq!(told.len(), 2, "{told:?}");
     assert_eq!(told[0], "the backup of VM vm2 to nas fails: no space");
     assert!(told[1].contains("backup target confirm nas"), "{told:?}");
@@ -146,4 +154,76 @@ fn only_the_same_volume_with_the_same_size_is_backed_up_incrementally() {
 fn a_backup_pauses_longer_on_slower_storage_but_always_gets_on() {
     let ms = |read_ms, percent| time_for_block(Duration::from_millis(read_ms), NonZeroU32::new(percent)).as_millis();
     assert_eq!([ms(3, 0), ms(20, 0), ms(900, 0), ms(40, 100)], [60, 400, 500, 40]);
+}
+
+fn told(cluster: &Cluster, now_ms: u64) -> Vec<String> {
+    problems(&cluster.view, now_ms)
+        .into_values()
+        .map(|problem| problem.text)
+        .collect()
+}
+
+fn with_backups_at(at_ms: u64) -> Cluster {
+    let mut cluster = planned();
+    for vm in [1, 2] {
+        change(&mut cluster, vm, |points| {
+            drop(points.backups.insert(name("nas"), backed_up(at_ms)))
+        });
+    }
+    cluster
+}
+
+#[test]
+fn the_time_of_a_plan_is_in_its_time_zone() {
+    let noon_ms = TODAY_MS + 12 * HOUR_MS;
+    let since_ms = [0, 9 * 3600, -5 * 3600].map(|offset_s| due_since_ms(&plan(), noon_ms, offset_s));
+    assert_eq!(
+        since_ms,
+        [TODAY_MS + 2 * HOUR_MS, TODAY_MS - 7 * HOUR_MS, TODAY_MS + 7 * HOUR_MS]
+    );
+}
+
+#[test]
+fn each_plan_for_one_vm_and_target_makes_its_own_backups() {
+    let (mut cluster, now_ms) = (with_backups_at(TODAY_MS + 2 * HOUR_MS), TODAY_MS + 3 * HOUR_MS);
+    cluster.view.put(Entry::BackupPlan(name("often"), plan()), 1);
+    let next = due(&cluster.view, host_id(1), now_ms, |_| 0);
+    assert!(
+        matches!(next, Some(Task::Disks { work: DiskWork::Backup { plan: Some(plan), .. }, .. }) if plan == name("often"))
+    );
+}
+
+#[test]
+fn a_backup_is_overdue_by_its_age_alone() {
+    let cluster = with_backups_at(TODAY_MS);
+    let overdue = |hours: u64| {
+        let told = told(&cluster, TODAY_MS + hours * HOUR_MS);
+        told.into_iter().find(|text| text.contains("overdue"))
+    };
+    assert_eq!(overdue(30), None);
+    let expected = "the backup of VM vm1 to nas is overdue. Plan nightly made the last one 31 h 0 min ago";
+    assert_eq!(overdue(31).as_deref(), Some(expected));
+}
+
+#[test]
+fn a_renamed_vm_stays_in_its_plan_and_a_missing_one_is_reported() {
+    let mut cluster = with_backups_at(TODAY_MS);
+    let [old, gone]: [VmName; 2] = ["old", "gone"].map(|name| name.parse().unwrap());
+    let named = BackupPlan {
+        vms: vec![old.clone(), gone],
+        vm_ids: [(old, crate::samples::vm_id(1))].into(),
+        ..plan()
+    };
+    cluster.view.put(Entry::BackupPlan(name("nightly"), named), 2);
+    let planned = cluster
+        .view
+        .vm_records()
+        .map(|record| plans_of(&cluster.view, record).len());
+    assert_eq!(planned.collect::<Vec<_>>(), [1, 0]);
+    let told = told(&cluster, TODAY_MS);
+    assert!(
+        told.iter()
+            .any(|text| text.contains("names VM gone, which does not exist")),
+        "{told:?}"
+    );
 }

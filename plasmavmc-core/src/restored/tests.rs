@@ -48,7 +48,7 @@ fn only_the_vm_itself_gets_its_addresses_and_its_devices() {
     assert_eq!((&same.nics, same.disks.len()), (&old.nics, 2));
     assert!(same.disks[0].backing.is_empty() && same.affinity.hosts.is_empty());
     assert!(copy.nics[0].mac != old.nics[0].mac && copy.disks.len() == 1);
-    assert!(test.nics.is_empty() && crate::backups::is_temporary(vm_id(9), &test));
+    assert!(test.nics.is_empty());
     assert!(matches!(&test.ready_when, Some(ReadyWhen::Script(script)) if script.contains(":0050 ")));
 }
 
@@ -71,7 +71,9 @@ fn a_new_vm_is_stopped_on_its_host_and_waits_for_its_disks() {
 fn the_vm_of_a_test_goes_with_its_job_and_an_opened_backup_after_a_day() {
     let is_deleted = |purpose, hours: u64| {
         let mut view = Cluster::of_hosts(1).view;
-        let record = VmRecord::create(vm_id(9), number_for(&view, None).unwrap(), restored(purpose)).unwrap();
+        let record = VmRecord::create(vm_id(9), number_for(&view, None).unwrap(), restored(purpose))
+            .unwrap()
+            .into_temporary();
         let now_ms = record.created_at_ms() + hours * 3_600_000;
         let write = create(&view, record, host_id(1), operation_id(1)).unwrap();
         assert!(write.apply_to(&mut view, 900));

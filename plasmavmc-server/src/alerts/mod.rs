@@ -120,9 +120,9 @@ impl Alerter {
             None => (Instant::now(), self.clocks().await),
         };
         let open = &settings.value.open;
-        let found = self
-            .cache
-            .look(Instant::now(), |view, heard| problems(view, &heard, &clocks.1, open));
+        let found = self.cache.look(Instant::now(), |view, heard| {
+            problems(view, &heard, &clocks.1, open, wall_ms())
+        });
         leading.clocks = Some(clocks);
         let now_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
         let Some(news) = leading.waiting.news(&found, open, now_ms) else {

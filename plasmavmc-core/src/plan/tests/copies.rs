@@ -171,7 +171,7 @@ fn a_replica_that_is_not_in_sync_is_a_problem_for_an_alert() {
         (CopyState::Out, true),
     ] {
         let cluster = with_replica(state);
-        let found = crate::alerts::problems(&cluster.view, &cluster.heard, &[].into(), &[].into());
+        let found = crate::alerts::problems(&cluster.view, &cluster.heard, &[].into(), &[].into(), 0);
         assert_eq!(
             found.contains_key(&format!("replica {}", vm_id(1))),
             is_problem,

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use plasmavmc_core::problem::{BySubject, Problem};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::{backups, points};
 use plasmavmc_proto::api::backup_service_server::BackupService;
@@ -22,6 +23,7 @@ use super::jobs::{Running, begin, begin_for};
 use super::{disks_of, mib, restore, settings, targets};
 use crate::api::requests::Asked;
 use crate::api::{Api, ApiError, Backend};
+use crate::clock::wall_ms;
 use crate::host_agent::disks::{DisksError, Sealed, SealedDisk};
 use crate::peers;
 use crate::store::Transaction;
@@ -89,13 +91,24 @@ pub async fn write(job: &Running, vm: VmId, target: &ShortName, plan: Option<&Sh
         job: job.id,
         volumes: sealed.disks.iter().filter_map(volume).collect(),
     };
-    let note = |state: &mut BackupState| (state.last, state.failure) = (Some(last.clone()), None);
-    job.commit(|view| Ok(edit_state(view, vm, target, note))).await?;
+    job.commit(|view| {
+        Ok(edit_state(view, vm, target, |state| {
+            note_success(view, state, &last, plan)
+        }))
+    })
+    .await?;
     expire(job, vm, target, plan).await?;
     let problem = backend
         .cache
         .read(|view| Some(view.backup_targets.get(target)?.value.problem.clone()));
     Ok(summary(&backup, read_bytes, &sealed, problem.unwrap_or_default()))
+}
+
+fn note_success(view: &ClusterView, state: &mut BackupState, last: &LastBackup, plan: Option<&ShortName>) {
+    (state.last, state.failure) = (Some(last.clone()), None);
+    let planned = &mut state.planned_at_ms;
+    planned.extend(plan.map(|plan| (plan.clone(), last.created_at_ms)));
+    planned.retain(|plan, _| view.backup_plans.contains_key(plan));
 }
 
 /// `problem` is that of the target.
@@ -178,11 +191,7 @@ pub async fn list(backend: &Backend, target: &str) -> Result<(ShortName, Vec<Bac
     ))
 }
 
-fn states_of(
-    view: &ClusterView,
-    record: &VmRecord,
-    problems: &std::collections::BTreeMap<String, String>,
-) -> Vec<api::BackupState> {
+fn states_of(view: &ClusterView, record: &VmRecord, problems: &BySubject<Problem>) -> Vec<api::BackupState> {
     let (vm, plans, mut states) = (
         record.id(),
         backups::plans_of(view, record),
@@ -194,11 +203,15 @@ fn states_of(
         ..api::BackupState::default()
     };
     let shown = view.backup_targets.keys().filter_map(|target| {
-        let plan = plans.get(target).map(|(plan, _)| plan.to_string());
+        let names = plans.iter().filter(|(_, plan)| plan.target == *target);
+        let names: Vec<&str> = names.map(|(name, _)| name.as_str()).collect();
+        let plan = (!names.is_empty()).then(|| names.join(", "));
         let state = states
             .remove(target)
             .or(plan.as_ref().map(|_| BackupState::default()))?;
-        let lasting = problems.get(&format!("backup {vm} {target}")).cloned();
+        let lasting = problems
+            .get(&format!("backup {vm} {target}"))
+            .map(|problem| problem.text.clone());
         let test_failure = state
             .test_failure
             .map(|failure| format!("its test has failed: {}", failure.text));
@@ -207,10 +220,8 @@ fn states_of(
             plan: plan.unwrap_or_default(),
             last_at_ms: state.last.map_or(0, |last| last.created_at_ms),
             booted_at_ms: state.booted.map_or(0, |booted| booted.created_at_ms),
-            problem: state
-                .failure
-                .map(|failure| failure.text)
-                .or(lasting)
+            problem: lasting
+                .or(state.failure.map(|failure| failure.text))
                 .or(test_failure)
                 .unwrap_or_default(),
             ..blank.clone()
@@ -316,7 +327,7 @@ impl BackupService for Api {
                 let is_seen = backend.scope.sees(view, record.id()) && only.is_none_or(|only| only == record.id());
                 is_seen && backups::is_worth_saving(record)
             };
-            let problems = backups::problems(view);
+            let problems = backups::problems(view, wall_ms());
             Ok::<_, ApiError>(
                 view.vm_records()
                     .filter(is_meant)

@@ -29,7 +29,7 @@ use crate::api::caller::Caller;
 use crate::api::requests::Asked;
 use crate::api::vms::act::{Order, act};
 use crate::api::{ApiError, Backend, Member, show};
-use crate::clock::wall_ms;
+use crate::clock::{utc_offset_s, wall_ms};
 use crate::store::{Entry, Key, Transaction};
 use crate::task;
 
@@ -189,8 +189,17 @@ pub async fn keep_working(place: Arc<Member>) {
                     tracing::debug!(%vm, %error, "it is not started again yet");
                 }
             }
+            // Whatever keeps backups from beginning shows when they are overdue.
             if let Err(error) = follow_plans(backend).await {
                 tracing::debug!(%error, "a planned job has not begun");
+            }
+            for vm in backend
+                .cache
+                .read(|view| backups::expired_vms(view, backend.host, wall_ms()))
+            {
+                if let Err(error) = order(backend, vm, OperationKind::Delete, None).await {
+                    tracing::debug!(%vm, %error, "a temporary VM is not deleted yet");
+                }
             }
         }
     };
@@ -213,13 +222,8 @@ pub async fn keep_working(place: Arc<Member>) {
 }
 
 async fn follow_plans(backend: &Backend) -> Result<(), ApiError> {
-    let due = |view: &ClusterView| backups::due(view, backend.host, wall_ms());
-    let (is_due, left) = backend
-        .cache
-        .read(|view| (due(view).is_some(), backups::expired_vms(view, backend.host, wall_ms())));
-    for vm in left {
-        order(backend, vm, OperationKind::Delete, None).await?;
-    }
+    let due = |view: &ClusterView| backups::due(view, backend.host, wall_ms(), |zone| utc_offset_s(zone).unwrap_or(0));
+    let is_due = backend.cache.read(|view| due(view).is_some());
     let decide = |view: &ClusterView| {
         let Some(task) = due(view) else { return Ok(None) };
         let write = store(view, new_id(), task.clone(), backend.host)?;

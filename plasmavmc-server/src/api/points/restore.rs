@@ -74,7 +74,12 @@ fn recreated(
     let disks: BTreeSet<String> = saved.sizes.keys().cloned().collect();
     let adapted = restored::adapted(view, (old.spec(), &disks), vm, purpose)?;
     let number = (purpose == Purpose::Same).then_some(old.number());
-    Ok((new_record(view, vm.0, adapted.spec, number)?, adapted.notes))
+    let record = new_record(view, vm.0, adapted.spec, number)?;
+    let is_temporary = matches!(purpose, Purpose::Test | Purpose::Open);
+    Ok((
+        if is_temporary { record.into_temporary() } else { record },
+        adapted.notes,
+    ))
 }
 
 fn purpose_of(saved: &Saved, vm: VmId) -> Purpose {

@@ -32,7 +32,7 @@ pub fn files(view: &ClusterView, vm: VmId, spec: &VmSpec) -> Result<[(String, Ve
         .with_spec(spec.clone())?;
     let vms = view
         .vm_records()
-        .filter(|record| !record.is_deleted() && !backups::is_temporary(record.id(), record.spec()));
+        .filter(|record| !record.is_deleted() && !backups::is_temporary(record));
     let keys = [Key::CONFIG, Key::Alerts(TheCluster)]
         .into_iter()
         .chain(view.networks.keys().cloned().map(Key::Network))

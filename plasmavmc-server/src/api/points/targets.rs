@@ -1,5 +1,6 @@
 //! Backup targets and plans.
 
+use std::collections::BTreeMap;
 use std::num::{NonZeroU32, NonZeroU64};
 
 use plasmavmc_core::code::Code;
@@ -15,7 +16,7 @@ use rand::distr::{Alphanumeric, SampleString};
 use super::jobs::Running;
 use super::{name_in, refused};
 use crate::api::{ApiError, Backend};
-use crate::clock::wall_ms;
+use crate::clock::{utc_offset_s, wall_ms};
 use crate::store::{Entry, Key, Transaction};
 
 /// 190 bits.
@@ -23,6 +24,7 @@ const KEY_LETTERS: usize = 32;
 /// A backup takes some seconds even if nothing has changed.
 const SHORTEST_S: u64 = 60;
 const MOST_AT_ONCE: u32 = 16;
+const UTC: &str = "UTC";
 
 /// The target that a caller names, or else the only one.
 pub fn find(view: &ClusterView, text: &str) -> Result<(ShortName, BackupTarget), ApiError> {
@@ -76,7 +78,7 @@ pub fn settings(view: &ClusterView) -> BackupSettings {
     let plan = |(name, plan): (&ShortName, &BackupPlan)| api::BackupPlan {
         name: name.to_string(),
         target: plan.target.to_string(),
-        vms: plan.vms.iter().map(ToString::to_string).collect(),
+        vms: backups::named_vms(view, plan).iter().map(ToString::to_string).collect(),
         labels: plan
             .labels
             .iter()
@@ -84,6 +86,7 @@ pub fn settings(view: &ClusterView) -> BackupSettings {
             .collect(),
         every_s: plan.every_s.get(),
         at_s: plan.at_s,
+        time_zone: plan.time_zone.clone().unwrap_or_else(|| UTC.to_owned()),
         keep_last: plan.keep.last,
         keep_daily: plan.keep.daily,
         keep_weekly: plan.keep.weekly,
@@ -201,19 +204,13 @@ fn delete(view: &ClusterView, key: Key) -> Transaction {
 pub fn set_plan(view: &ClusterView, wanted: &api::BackupPlan) -> Result<Transaction, ApiError> {
     let (name, (target, _)) = (name_in("name", &wanted.name)?, find(view, &wanted.target)?);
     let mut checks = Checks::of("backup plan");
-    let mut vms = Vec::new();
-    for (index, vm) in wanted.vms.iter().enumerate() {
-        match VmName::new(vm.as_str())
-            .ok()
-            .filter(|name| view.names.contains_key(name))
-        {
-            Some(name) => vms.push(name),
-            None => checks.refuse(
-                format!("vms[{index}]"),
-                format!("is {vm}, and there is no VM of this name"),
-            ),
-        }
-    }
+    let vm_ids = find_vms(view, &wanted.vms, &mut checks);
+    let time_zone = Some(wanted.time_zone.clone()).filter(|zone| !zone.is_empty() && zone != UTC);
+    checks.require(
+        time_zone.as_deref().is_none_or(|zone| utc_offset_s(zone).is_some()),
+        "time_zone",
+        || format!("is {:?}, and no time zone such as Europe/Berlin", wanted.time_zone),
+    );
     let label = |(key, value): (&String, &String)| {
         LabelKey::new(key.as_str()).and_then(|key| Ok((key, LabelValue::new(value.as_str())?)))
     };
@@ -248,7 +245,13 @@ pub fn set_plan(view: &ClusterView, wanted: &api::BackupPlan) -> Result<Transact
     }
     let plan = checks.finish(BackupPlan {
         target: target.clone(),
-        vms,
+        vms: vm_ids.keys().cloned().collect(),
+        vm_ids,
+        time_zone,
+        created_at_ms: view
+            .backup_plans
+            .get(&name)
+            .map_or(Some(wall_ms()), |known| known.value.created_at_ms),
         labels: labels.unwrap_or_default(),
         every_s: NonZeroU64::new(wanted.every_s).unwrap_or(NonZeroU64::MIN),
         at_s: wanted.at_s,
@@ -261,6 +264,23 @@ pub fn set_plan(view: &ClusterView, wanted: &api::BackupPlan) -> Result<Transact
         write.expect(key.clone(), view.revision_of(&key))
     });
     Ok(write.put(Entry::BackupPlan(name, plan)))
+}
+
+fn find_vms(view: &ClusterView, names: &[String], checks: &mut Checks) -> BTreeMap<VmName, VmId> {
+    let mut found = BTreeMap::new();
+    for (index, text) in names.iter().enumerate() {
+        match VmName::new(text.as_str())
+            .ok()
+            .and_then(|name| view.names.get_key_value(&name))
+        {
+            Some((name, vm)) => drop(found.insert(name.clone(), vm.value)),
+            None => checks.refuse(
+                format!("vms[{index}]"),
+                format!("is {text}, and there is no VM of this name"),
+            ),
+        }
+    }
+    found
 }
 
 pub fn delete_plan(view: &ClusterView, name: &str) -> Result<Transaction, ApiError> {

@@ -41,6 +41,7 @@ pub fn of_vm() -> RestorePoints {
             tested_at_ms: 4,
         }),
         test_failure: None,
+        planned_at_ms: [].into(),
     };
     RestorePoints {
         snapshots: vec![snapshot],
@@ -72,6 +73,9 @@ pub fn plan() -> BackupPlan {
         labels: [("env".parse().unwrap(), "prod".parse().unwrap())].into(),
         every_s: 60.try_into().unwrap(),
         at_s: 2,
+        vm_ids: [].into(),
+        time_zone: None,
+        created_at_ms: None,
         keep: Keep {
             last: 1,
             daily: 2,

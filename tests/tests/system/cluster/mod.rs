@@ -2,6 +2,7 @@
 
 mod agent_gate;
 mod apply;
+mod backup_alerts;
 mod backups;
 mod bridge;
 mod copies;
