@@ -1,12 +1,10 @@
-//! The place of a repository, and a watch over every access to it.
+//! The place of a repository. Every access to it is watched.
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
-use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
-use std::time::Instant;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -16,60 +14,14 @@ use rustic_backend::LocalBackend;
 use rustic_core::{BytesList, FileType, Id, ReadBackend, RusticResult, WriteBackend};
 use tempfile::NamedTempFile;
 
-use crate::error::{PATIENCE, failure, from_rustic, text_of};
+use crate::error::{failure, from_rustic, text_of};
+use crate::lock::Store;
 use crate::rest::Rest;
-
-/// What has happened at the target.
-#[derive(Debug, Default)]
-pub struct Watch {
-    /// When the accesses began that have not ended.
-    begun: Mutex<Vec<Instant>>,
-    /// rustic skips a file that it cannot save, and goes on.
-    failed_write: Mutex<Option<String>>,
-    /// Whether any access has failed. Then an error says nothing about the repository itself.
-    failed: Mutex<Option<String>>,
-}
-
-impl Watch {
-    /// Why it is of no use to go on.
-    pub fn problem(&self) -> Option<BackupError> {
-        let hangs = self
-            .begun
-            .lock()
-            .first()
-            .is_some_and(|begun| begun.elapsed() > PATIENCE);
-        let failed = self.failed_write.lock().clone().map(BackupError::Target);
-        failed.or(hangs.then_some(BackupError::Hangs(PATIENCE.as_secs())))
-    }
-
-    /// Blames the target for an error that has followed from one of its own.
-    pub fn explain(&self, error: BackupError) -> BackupError {
-        match (error, self.failed.lock().clone()) {
-            (BackupError::Damaged(_), Some(failed)) => BackupError::Target(failed),
-            (error, _) => error,
-        }
-    }
-
-    pub fn time<T>(&self, access: impl FnOnce() -> T) -> T {
-        let now = Instant::now();
-        self.begun.lock().push(now);
-        let done = access();
-        let mut begun = self.begun.lock();
-        if let Some(own) = begun.iter().position(|begun| *begun == now) {
-            begun.remove(own);
-        }
-        done
-    }
-
-    fn over<T>(&self, access: impl FnOnce() -> RusticResult<T>) -> RusticResult<T> {
-        self.time(access)
-            .inspect_err(|error| *self.failed.lock() = Some(text_of(error)))
-    }
-}
+use crate::watch::Watch;
 
 pub struct Backend {
     inner: Box<dyn WriteBackend>,
-    directory: Option<PathBuf>,
+    store: Store,
     watch: Arc<Watch>,
     /// A snapshot that was not written yet: see [`Self::commit`].
     held: Mutex<Option<(Id, BytesList)>>,
@@ -79,25 +31,32 @@ pub struct Backend {
 impl Backend {
     pub fn open(repository: &Repository, watch: Arc<Watch>) -> Result<Self, BackupError> {
         let url = repository.url.as_str();
-        let (mut rclone, mut directory) = (None, None);
-        let inner: Box<dyn WriteBackend> = if url.starts_with('/') {
-            directory = Some(url.into());
-            Box::new(LocalBackend::new(url, None).map_err(from_rustic)?)
+        let mut rclone = None;
+        let store = if url.starts_with('/') {
+            Store::Directory(url.into())
         } else if let Some(url) = url.strip_prefix("rest:") {
-            Box::new(Rest::new(url)?)
+            Store::Rest(Rest::new(url)?)
         } else {
             let remote = Remote::of(url).ok_or_else(|| BackupError::Address(repository.shown_url()))?;
             let (started, url) = watch.time(|| Rclone::start(remote, &repository.credentials))?;
             rclone = Some(started);
-            Box::new(Rest::new(&url)?)
+            Store::Rest(Rest::new(&url)?)
+        };
+        let inner: Box<dyn WriteBackend> = match &store {
+            Store::Directory(_) => Box::new(LocalBackend::new(url, None).map_err(from_rustic)?),
+            Store::Rest(rest) => Box::new(rest.clone()),
         };
         Ok(Self {
             inner,
-            directory,
+            store,
             watch,
             held: Mutex::default(),
             _rclone: rclone,
         })
+    }
+
+    pub fn lock_store(&self) -> Store {
+        self.store.clone()
     }
 
     /// Writes the snapshot that rustic has made. Only then does the backup exist.
@@ -115,7 +74,9 @@ impl Backend {
     fn write(&self, kind: FileType, id: &Id, content: BytesList) -> RusticResult<()> {
         let written = self.watch.over(|| {
             self.inner.write_bytes(kind, id, false, content)?;
-            let Some(root) = &self.directory else { return Ok(()) };
+            let Store::Directory(root) = &self.store else {
+                return Ok(());
+            };
             // rustic syncs the file, but not its name.
             let directory = match kind {
                 FileType::Config => root.clone(),
@@ -326,18 +287,5 @@ mod tests {
         check("sftp://me@nas:2222//srv/vms", "sftp me nas 2222 true /srv/vms");
         check("sftp:nas:vms", "");
         check("backups", "");
-    }
-
-    #[test]
-    fn an_access_that_does_not_end_is_noticed() {
-        let watch = Watch::default();
-        watch.time(|| assert_eq!(watch.problem(), None));
-        // A machine that has only just booted has no such instant.
-        let Some(long_ago) = Instant::now().checked_sub(PATIENCE * 2) else {
-            return;
-        };
-        watch.begun.lock().push(long_ago);
-        watch.time(|| ());
-        assert_eq!(watch.problem(), Some(BackupError::Hangs(PATIENCE.as_secs())));
     }
 }

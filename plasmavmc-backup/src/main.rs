@@ -24,11 +24,15 @@
 
 mod backend;
 mod error;
+mod expire;
+mod lock;
 mod read;
 mod rest;
 mod serve;
+mod watch;
 mod write;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Parser;
@@ -42,14 +46,19 @@ enum Command {
     #[command(hide = true)]
     Worker,
     /// Delete old backups of plans, on the machine that has an append-only target
+    ///
+    /// It goes by when a backup has arrived, not by what it says. Before it frees space, it reads and checks all data.
     #[command(after_help = "Example:\n  RESTIC_PASSWORD=... plasmavmc-backup expire /srv/restic/vms --keep-daily 14")]
     Expire(Expire),
 }
 
 #[derive(Debug, clap::Args)]
 struct Expire {
-    /// Its directory, or rest:URL. The key is in RESTIC_PASSWORD
-    repository: String,
+    /// Its directory. The key is in RESTIC_PASSWORD
+    repository: PathBuf,
+    /// Keep every backup that has arrived in so many days. You have this long to notice an attack
+    #[arg(long, value_name = "DAYS", default_value_t = 30)]
+    keep_within: u16,
     /// Keep so many of the newest backups of each VM
     #[arg(long, value_name = "N", default_value_t = Keep::USUAL.last)]
     keep_last: u32,
@@ -73,7 +82,7 @@ fn main() -> anyhow::Result<ExitCode> {
     };
     let key = std::env::var("RESTIC_PASSWORD");
     let repository = Repository {
-        url: flags.repository,
+        url: std::path::absolute(flags.repository)?.to_string_lossy().into_owned(),
         key: key.map_err(|_| anyhow::anyhow!("RESTIC_PASSWORD has to be a key of the repository"))?,
         credentials: Default::default(),
     };
@@ -84,6 +93,9 @@ fn main() -> anyhow::Result<ExitCode> {
         monthly: flags.keep_monthly,
         yearly: flags.keep_yearly,
     };
-    println!("backups deleted: {}", serve::expire(&repository, keep)?);
+    println!(
+        "backups deleted: {}",
+        expire::run(&repository, keep, flags.keep_within)?
+    );
     Ok(ExitCode::SUCCESS)
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use plasmavmc_storage::backup::{Backup, BackupError, Frame};
 use rustic_core::repofile::{Node, SnapshotFile};
-use rustic_core::{IndexedFullStatus, Open, Repository};
+use rustic_core::{IndexedFullStatus, Open, OpenStatus, Repository};
 
 use crate::error::from_rustic;
 
@@ -13,6 +13,7 @@ pub const DISKS: &str = "disks";
 /// In [`ABOUT`]: the sizes of the disks, in bytes.
 pub const SIZES: &str = "disks.json";
 
+pub type Opened = Repository<OpenStatus>;
 pub type Indexed = Repository<IndexedFullStatus>;
 
 /// `None`: the snapshot is somebody else's.
@@ -59,7 +60,7 @@ pub struct Files<'a> {
 
 impl Files<'_> {
     /// What is in a directory; nothing if there is none.
-    fn list(&self, path: &[&str]) -> Result<Vec<Node>, BackupError> {
+    pub fn list(&self, path: &[&str]) -> Result<Vec<Node>, BackupError> {
         let mut nodes = self
             .repository
             .get_tree(&self.snapshot.tree)

@@ -17,6 +17,7 @@ const VERSION_2: &str = "application/vnd.x.restic.rest.v2";
 /// A server may close a connection that was idle, or restart.
 const PAUSES: [Duration; 3] = [Duration::ZERO, Duration::from_secs(1), Duration::from_secs(3)];
 
+#[derive(Clone)]
 pub struct Rest {
     agent: Agent,
     /// Without the login, and with a slash at the end.
@@ -46,7 +47,7 @@ impl Rest {
     }
 
     /// The body of the answer. `None`: there is no such file.
-    fn ask(&self, method: &Method, path: &str, range: Option<&str>, body: &[u8]) -> RusticResult<Option<Vec<u8>>> {
+    pub fn ask(&self, method: &Method, path: &str, range: Option<&str>, body: &[u8]) -> RusticResult<Option<Vec<u8>>> {
         let once = || {
             let mut request = Request::builder().method(method).uri(format!("{}{path}", self.url));
             let headers = [
@@ -80,6 +81,18 @@ impl Rest {
         }
     }
 
+    pub fn list_directory(&self, directory: &str) -> RusticResult<Vec<(Id, u32)>> {
+        let Some(listed) = self.ask(&Method::GET, &format!("{directory}/"), None, &[])? else {
+            return Ok(Vec::new());
+        };
+        let listed: Option<Vec<Listed>> = serde_json::from_slice(&listed)
+            .map_err(|error| failure(format!("{} is no REST server of restic's: {error}", self.url)))?;
+        let files = listed.into_iter().flatten();
+        Ok(files
+            .filter_map(|file| Some((file.name.parse().ok()?, file.size)))
+            .collect())
+    }
+
     fn with_file(
         &self,
         method: &Method,
@@ -108,15 +121,7 @@ impl ReadBackend for Rest {
                 .into_iter()
                 .collect());
         }
-        let Some(listed) = self.ask(&Method::GET, &format!("{}/", kind.dirname()), None, &[])? else {
-            return Ok(Vec::new());
-        };
-        let listed: Option<Vec<Listed>> = serde_json::from_slice(&listed)
-            .map_err(|error| failure(format!("{} is no REST server of restic's: {error}", self.url)))?;
-        let files = listed.into_iter().flatten();
-        Ok(files
-            .filter_map(|file| Some((file.name.parse().ok()?, file.size)))
-            .collect())
+        self.list_directory(kind.dirname())
     }
 
     fn read_full(&self, kind: FileType, id: &Id) -> RusticResult<Bytes> {

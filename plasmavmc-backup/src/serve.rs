@@ -10,20 +10,20 @@ use std::time::Duration;
 use jiff::Zoned;
 use plasmavmc_storage::backup::{Backup, BackupError, Frame, Request};
 use plasmavmc_types::{Keep, Repository};
-use rustic_core::repofile::SnapshotFile;
+use rustic_core::repofile::{Chunker, SnapshotFile};
 use rustic_core::{
-    CheckOptions, ConfigOptions, Credentials, KeepOptions, KeyOptions, OpenStatus, PruneOptions, RepositoryBackends,
-    RepositoryOptions,
+    CheckOptions, ConfigOptions, Credentials, KeepOptions, KeyOptions, PruneOptions, ReadSubsetOption,
+    RepositoryBackends, RepositoryOptions,
 };
 
-use crate::backend::{Backend, Watch};
+use crate::backend::Backend;
 use crate::error::from_rustic;
-use crate::read::{self, backup_of, find};
+use crate::lock::Locks;
+use crate::read::{self, Opened, backup_of, find};
+use crate::watch::Watch;
 use crate::write;
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-
-type Opened = rustic_core::Repository<OpenStatus>;
 
 /// Carries out the request on standard input.
 pub fn serve() -> ExitCode {
@@ -47,7 +47,11 @@ pub fn serve() -> ExitCode {
     last.send(&[]).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
-fn open(repository: &Repository, watch: &Arc<Watch>, creates: bool) -> Result<(Opened, Arc<Backend>), BackupError> {
+pub fn open(
+    repository: &Repository,
+    watch: &Arc<Watch>,
+    creates: bool,
+) -> Result<(Opened, Locks, Arc<Backend>), BackupError> {
     let backend = Arc::new(Backend::open(repository, Arc::clone(watch))?);
     let backends = RepositoryBackends::new(backend.clone(), None);
     let closed =
@@ -56,11 +60,21 @@ fn open(repository: &Repository, watch: &Arc<Watch>, creates: bool) -> Result<(O
     let opened = match closed.config_id().map_err(from_rustic)? {
         Some(_) => closed.open(&key).map_err(from_rustic)?,
         None if creates => closed
-            .init(&key, &KeyOptions::default(), &ConfigOptions::default())
+            .init(&key, &KeyOptions::default(), &new_config())
             .map_err(from_rustic)?,
         None => return Err(BackupError::NoRepository(repository.shown_url())),
     };
-    Ok((opened, backend))
+    let locks = Locks::new(backend.lock_store(), &opened.key());
+    Ok((opened, locks, backend))
+}
+
+/// The data of a disk never shifts, so fixed chunks find every duplicate. With rustic's default, which cuts by content at
+/// about 1 MiB, a scattered change of 1 % stores 27 % of a disk again.
+fn new_config() -> ConfigOptions {
+    let mut config = ConfigOptions::default();
+    config.set_chunker = Some(Chunker::FixedSize);
+    config.set_chunk_size = "256 KiB".parse().ok();
+    config
 }
 
 /// Returns the last frame of the answer.
@@ -69,7 +83,7 @@ fn carry_out(watch: &Arc<Watch>) -> Result<Frame, BackupError> {
         Frame::Request(repository, request) => (repository, request),
         other => return Err(other.unexpected()),
     };
-    let (opened, backend) = open(&repository, watch, request == Request::Create)?;
+    let (opened, locks, backend) = open(&repository, watch, request == Request::Create)?;
     match request {
         Request::Create => {}
         Request::List => {
@@ -84,41 +98,49 @@ fn carry_out(watch: &Arc<Watch>) -> Result<Frame, BackupError> {
         }
         Request::Read { id, with_disks } => read::send(&opened.to_indexed().map_err(from_rustic)?, &id, with_disks)?,
         Request::Write(new) => {
-            return write::save(&opened.to_indexed().map_err(from_rustic)?, &backend, new).map(Frame::Saved);
+            return locks
+                .shared(watch, || write::save(opened, &backend, new))
+                .map(Frame::Saved);
         }
         Request::Delete { id } => opened
             .delete_snapshots(&[find(&opened, &id)?.0.id])
             .map_err(from_rustic)?,
         Request::Expire { vm, plan, keep } => {
-            forget(&opened, keep, |backup| backup.vm == vm && backup.plan == plan.as_str())?;
+            let mut snapshots = opened.get_all_snapshots().map_err(from_rustic)?;
+            snapshots.retain(|snapshot| backup_of(snapshot).is_some_and(|it| it.vm == vm && it.plan == plan.as_str()));
+            let old: Vec<_> = expired(snapshots, keep)?.iter().map(|snapshot| snapshot.id).collect();
+            opened.delete_snapshots(&old).map_err(from_rustic)?;
         }
-        Request::Prune => prune(&opened)?,
-        Request::Check { reads_data } => {
-            let found = opened
-                .check(CheckOptions::default().read_data(reads_data))
-                .map_err(from_rustic)?;
-            if found.is_ok().is_err() {
-                let findings = found.0.iter().take(3).map(|(_, error)| error.to_string());
-                let first: Vec<String> = findings
-                    .flat_map(|text| text.lines().next().map(str::to_owned))
-                    .collect();
-                return Err(BackupError::Damaged(format!(
-                    "{} findings, first: {}",
-                    found.0.len(),
-                    first.join("; ")
-                )));
-            }
+        Request::Prune => locks.shared(watch, || prune(&opened))?,
+        Request::Check { reads_data } => check(&opened, CheckOptions::default().read_data(reads_data))?,
+        Request::CheckPart { part, parts } => {
+            let subset = ReadSubsetOption::IdSubSet((part, parts));
+            check(
+                &opened,
+                CheckOptions::default().read_data(true).read_data_subset(subset),
+            )?;
         }
     }
     Ok(Frame::Done)
 }
 
-/// Deletes the backups that pass and are not to be kept, for each VM by itself. Returns how many.
-fn forget(opened: &Opened, keep: Keep, passes: impl Fn(&Backup) -> bool) -> Result<usize, BackupError> {
-    let mut by_vm = BTreeMap::<_, Vec<SnapshotFile>>::new();
-    for snapshot in opened.get_all_snapshots().map_err(from_rustic)? {
-        if let Some(backup) = backup_of(&snapshot).filter(&passes) {
-            by_vm.entry(backup.vm).or_default().push(snapshot);
+pub fn check(opened: &Opened, options: CheckOptions) -> Result<(), BackupError> {
+    let found = opened.check(options).map_err(from_rustic)?;
+    found.is_ok().map_err(|_| {
+        let findings = found.0.iter().take(3).map(|(_, error)| error.to_string());
+        let first: Vec<String> = findings
+            .flat_map(|text| text.lines().next().map(str::to_owned))
+            .collect();
+        BackupError::Damaged(format!("{} findings, first: {}", found.0.len(), first.join("; ")))
+    })
+}
+
+/// The backups that are not to be kept, for each VM and plan by itself.
+pub fn expired(snapshots: Vec<SnapshotFile>, keep: Keep) -> Result<Vec<SnapshotFile>, BackupError> {
+    let mut groups = BTreeMap::<_, Vec<SnapshotFile>>::new();
+    for snapshot in snapshots {
+        if let Some(backup) = backup_of(&snapshot) {
+            groups.entry((backup.vm, backup.plan)).or_default().push(snapshot);
         }
     }
     let count = |count: u32| Some(i32::try_from(count).unwrap_or(i32::MAX));
@@ -128,30 +150,19 @@ fn forget(opened: &Opened, keep: Keep, passes: impl Fn(&Backup) -> bool) -> Resu
     (options.keep_weekly, options.keep_monthly) = (count(keep.weekly), count(keep.monthly));
     options.keep_yearly = count(keep.yearly);
     let mut expired = Vec::new();
-    for snapshots in by_vm.into_values() {
+    for snapshots in groups.into_values() {
         let judged = options
             .apply(snapshots, &Zoned::now())
             .map_err(from_rustic)?
             .into_iter();
-        expired.extend(judged.filter(|judged| !judged.keep).map(|judged| judged.snapshot.id));
+        expired.extend(judged.filter(|judged| !judged.keep).map(|judged| judged.snapshot));
     }
-    opened.delete_snapshots(&expired).map_err(from_rustic)?;
-    Ok(expired.len())
+    Ok(expired)
 }
 
-/// Takes no lock. Data is first only marked, and is deleted a day later if no backup has come to use it.
-fn prune(opened: &Opened) -> Result<(), BackupError> {
+/// Needs no exclusive lock. Data is first only marked, and is deleted a day later if no backup has come to use it.
+pub fn prune(opened: &Opened) -> Result<(), BackupError> {
     let options = PruneOptions::default();
     let plan = opened.prune_plan(&options).map_err(from_rustic)?;
     opened.prune(&options, plan).map_err(from_rustic)
-}
-
-/// Retention for a target that is append-only to its cluster. Returns how many backups were deleted.
-pub fn expire(repository: &Repository, keep: Keep) -> Result<usize, BackupError> {
-    let watch = Arc::default();
-    let expired = open(repository, &watch, false).and_then(|(opened, _)| {
-        let count = forget(&opened, keep, |backup| !backup.plan.is_empty())?;
-        prune(&opened).map(|()| count)
-    });
-    expired.map_err(|error| watch.explain(error))
 }

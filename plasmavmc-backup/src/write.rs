@@ -3,7 +3,7 @@
 //! rustic leaves out a file that it cannot read or save, and only logs that. So its snapshot is held back until it is
 //! known to have every file.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Cursor};
 use std::path::PathBuf;
 use std::sync::mpsc::{IntoIter, Receiver, SyncSender, sync_channel};
@@ -12,12 +12,12 @@ use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
 use plasmavmc_storage::backup::{Backup, BackupError, Frame, NewBackup};
-use rustic_core::repofile::{Metadata, Node, NodeType, SnapshotFile};
-use rustic_core::{BackupOptions, ReadSource, ReadSourceEntry, RusticResult};
+use rustic_core::repofile::{Metadata, Node, NodeType, PackId, SnapshotFile};
+use rustic_core::{BackupOptions, DataId, ReadSource, ReadSourceEntry, RusticResult};
 
 use crate::backend::Backend;
 use crate::error::from_rustic;
-use crate::read::{ABOUT, DISKS, Files, Indexed, SIZES, backup_of, find};
+use crate::read::{ABOUT, DISKS, Files, Indexed, Opened, SIZES, backup_of, find};
 
 const README: &str = include_str!("README.txt");
 
@@ -44,25 +44,40 @@ impl ReadSource for Source {
     }
 }
 
-/// The disks of a backup, with their sizes. Fails unless the repository has all their data.
-fn parent(repository: &Indexed, id: &str) -> Result<(Sizes, BTreeMap<String, Blocks>), BackupError> {
-    let (snapshot, _) = find(repository, id)?;
+/// The disks of a backup, with their sizes. Fails unless the repository has the files with all their data, whatever its
+/// index says.
+fn disks_of(repository: &Indexed, snapshot: SnapshotFile) -> Result<(Sizes, BTreeMap<String, Blocks>), BackupError> {
+    let packs: BTreeSet<PackId> = repository.list().map_err(from_rustic)?.collect();
+    let is_stored = |piece: &DataId| match repository.get_index_entry(piece).map_err(from_rustic)?.pack {
+        pack if packs.contains(&pack) => Ok(()),
+        pack => Err(BackupError::Damaged(format!(
+            "its file {pack} is missing. 'restic rebuild-index' lets the next backup store that data again"
+        ))),
+    };
     let files = Files { repository, snapshot };
     let (sizes, mut disks) = (files.sizes()?, BTreeMap::<String, Blocks>::new());
+    files
+        .list(&[ABOUT])?
+        .iter()
+        .flat_map(|file| file.content.iter().flatten())
+        .try_for_each(is_stored)?;
     for name in sizes.keys() {
         let blocks = disks.entry(name.clone()).or_default();
         files.each_block(name, |start, block| {
             blocks.insert(start, (block.meta.size, block.meta.mtime));
-            let mut pieces = block.content.iter().flatten();
-            pieces.try_for_each(|piece| repository.get_index_entry(piece).map(drop).map_err(from_rustic))
+            block.content.iter().flatten().try_for_each(is_stored)
         })?;
     }
     Ok((sizes, disks))
 }
 
-pub fn save(repository: &Indexed, backend: &Backend, new: NewBackup) -> Result<Backup, BackupError> {
+pub fn save(opened: Opened, backend: &Backend, new: NewBackup) -> Result<Backup, BackupError> {
+    let repository = opened.to_indexed().map_err(from_rustic)?;
     // A parent that was deleted or is damaged is only a reason to read everything.
-    let found = new.parent.as_deref().and_then(|id| parent(repository, id).ok());
+    let found = new
+        .parent
+        .as_deref()
+        .and_then(|id| disks_of(&repository, find(&repository, id).ok()?.0).ok());
     let mut options = BackupOptions::default();
     options.parent_opts.force = found.is_none();
     options
@@ -101,6 +116,8 @@ pub fn save(repository: &Indexed, backend: &Backend, new: NewBackup) -> Result<B
     let backup = backup_of(&snapshot).filter(|_| saved == Some(fed));
     let backup =
         backup.ok_or_else(|| BackupError::Damaged(format!("of {fed:?} files and bytes, {saved:?} were saved")))?;
+    // With the index as it is stored now.
+    disks_of(&repository.drop_index().to_indexed().map_err(from_rustic)?, snapshot)?;
     backend.commit().map(|()| backup)
 }
 

@@ -20,6 +20,9 @@ pub const OPEN_LABEL: &str = "backup-open";
 /// A backup that has failed is tried again after this time, unless the next one is due earlier.
 const RETRY_MS: u64 = 10 * 60_000;
 const DAY_MS: u64 = 24 * 3_600_000;
+const WEEK_MS: u64 = 7 * DAY_MS;
+/// In so many weeks, the weekly check reads all data.
+pub const CHECK_PARTS: u32 = 13;
 /// The part of the time in which a backup reads while guests use their disks.
 const USUAL_PERCENT: u32 = 5;
 /// However busy the guests keep the storage, the backup has to end.
@@ -160,18 +163,32 @@ pub fn due(view: &ClusterView, host: HostId, now_ms: u64, utc_offset_s: impl Fn(
         }
     }
     let first = due.into_iter().min_by_key(|(order, _)| *order);
-    first.map(|(_, task)| task).or_else(|| prune(view, host, now_ms))
+    first.map(|(_, task)| task).or_else(|| maintenance(view, host, now_ms))
 }
 
-/// Once a day, the first host that is in contact frees the space of deleted backups.
-fn prune(view: &ClusterView, host: HostId, now_ms: u64) -> Option<Task> {
-    let mut targets = view.backup_targets.iter().filter(|_| points::is_first_host(view, host));
-    let (target, _) = targets.find(|(name, target)| {
-        let is_due = !target.value.is_append_only && now_ms.abs_diff(target.value.pruned_at_ms) >= DAY_MS;
-        is_due && !is_in_use(view, name)
-    })?;
-    let (target, work) = (target.clone(), RepositoryWork::Prune);
-    Some(Task::Repository { target, work })
+/// The first host that is in contact frees the space of deleted backups once a day, and checks each target once a week.
+fn maintenance(view: &ClusterView, host: HostId, now_ms: u64) -> Option<Task> {
+    let targets = view.backup_targets.iter().filter(|_| points::is_first_host(view, host));
+    targets
+        .filter(|(name, _)| !is_in_use(view, name))
+        .find_map(|(name, target)| {
+            let work = if !target.value.is_append_only && now_ms.abs_diff(target.value.pruned_at_ms) >= DAY_MS {
+                RepositoryWork::Prune
+            } else if now_ms.abs_diff(target.value.checked_at_ms.unwrap_or(0)) >= WEEK_MS {
+                RepositoryWork::WeeklyCheck
+            } else {
+                return None;
+            };
+            Some(Task::Repository {
+                target: name.clone(),
+                work,
+            })
+        })
+}
+
+/// Which part of the data the weekly check reads now, from 1 to [`CHECK_PARTS`].
+pub fn part_to_check(now_ms: u64) -> u32 {
+    u32::try_from(now_ms / WEEK_MS).unwrap_or(0) % CHECK_PARTS + 1
 }
 
 fn open_tasks(view: &ClusterView) -> impl Iterator<Item = &Task> {

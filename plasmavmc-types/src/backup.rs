@@ -48,6 +48,9 @@ pub struct BackupTarget {
     pub is_key_confirmed: bool,
     /// When a host last began to free the space of deleted backups.
     pub pruned_at_ms: u64,
+    /// When a host last began the weekly check.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checked_at_ms: Option<u64>,
     /// Why the last pruning or check has failed.
     #[serde(default)]
     pub problem: String,

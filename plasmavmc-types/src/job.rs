@@ -96,6 +96,8 @@ pub enum RepositoryWork {
     Check {
         reads_data: bool,
     },
+    /// Checks the lists, and reads another part of the data each week.
+    WeeklyCheck,
 }
 
 impl DiskWork {

@@ -59,6 +59,7 @@ fn planned() -> Cluster {
         is_append_only: false,
         is_key_confirmed: false,
         pruned_at_ms: TODAY_MS,
+        checked_at_ms: Some(TODAY_MS),
         problem: String::new(),
     };
     cluster.view.put(Entry::BackupTarget(name("nas"), target), 1);
@@ -226,4 +227,14 @@ fn a_renamed_vm_stays_in_its_plan_and_a_missing_one_is_reported() {
             .any(|text| text.contains("names VM gone, which does not exist")),
         "{told:?}"
     );
+}
+
+#[test]
+fn each_target_is_pruned_daily_and_checked_weekly() {
+    let mut view = planned().view;
+    let work =
+        |view: &ClusterView, days: u64| maintenance(view, host_id(1), TODAY_MS + days * DAY_MS).map(|task| task.word());
+    assert_eq!([work(&view, 0), work(&view, 1)], [None, Some("prune")]);
+    view.backup_targets.get_mut(&name("nas")).unwrap().value.is_append_only = true;
+    assert_eq!([work(&view, 6), work(&view, 7)], [None, Some("check")]);
 }

@@ -38,6 +38,11 @@ pub enum Request {
     Check {
         reads_data: bool,
     },
+    /// Reads one of so many parts of the data. They count from 1.
+    CheckPart {
+        part: u32,
+        parts: u32,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -228,7 +228,10 @@ async fn follow_plans(backend: &Backend) -> Result<(), ApiError> {
         let Some(task) = due(view) else { return Ok(None) };
         let write = store(view, new_id(), task.clone(), backend.host)?;
         Ok(Some(match &task {
-            Task::Repository { target, .. } => targets::edit(view, target, write, |it| it.pruned_at_ms = wall_ms()),
+            Task::Repository { target, work } => targets::edit(view, target, write, |it| match work {
+                RepositoryWork::Prune => it.pruned_at_ms = wall_ms(),
+                _ => it.checked_at_ms = Some(wall_ms()),
+            }),
             _ => write,
         }))
     };
@@ -266,7 +269,7 @@ fn cancelled() -> ApiError {
 }
 
 /// Adds what has to be remembered when a job has failed.
-fn note_failure(view: &ClusterView, task: &Task, text: &str) -> Transaction {
+fn note_failure(view: &ClusterView, task: &Task, text: &str, is_damage: bool) -> Transaction {
     let failure = Some(BackupFailure {
         at_ms: wall_ms(),
         text: text.to_owned(),
@@ -286,16 +289,9 @@ fn note_failure(view: &ClusterView, task: &Task, text: &str) -> Transaction {
         } => points::edit(view, *vm, |points| {
             points.backups.entry(target.clone()).or_default().test_failure = failure
         }),
-        Task::Repository { target, work } => {
-            let word = match work {
-                RepositoryWork::Prune => "pruning",
-                RepositoryWork::Check { reads_data: false } => "check",
-                RepositoryWork::Check { reads_data: true } => "full check",
-            };
-            Some(targets::edit(view, target, Transaction::new(), |it| {
-                it.problem = format!("its {word} has failed: {text}")
-            }))
-        }
+        Task::Repository { target, work } => Some(targets::edit(view, target, Transaction::new(), |it| {
+            targets::note_failure(it, *work, is_damage, text);
+        })),
         _ => None,
     };
     noted.unwrap_or_default()
@@ -378,9 +374,9 @@ impl Running {
             (job.state, job.step) = (state.clone(), step.clone());
             Some(match &state {
                 OperationState::Failed(error) if error.reason != "HOST_LOST" => {
-                    note_failure(view, &job.task, &error.message)
+                    note_failure(view, &job.task, &error.message, error.reason == "REPOSITORY_DAMAGED")
                 }
-                OperationState::Cancelled => note_failure(view, &job.task, "it was cancelled"),
+                OperationState::Cancelled => note_failure(view, &job.task, "it was cancelled", false),
                 _ => Transaction::new(),
             })
         };

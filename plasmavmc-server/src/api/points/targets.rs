@@ -159,6 +159,7 @@ pub async fn add(backend: &Backend, request: AddBackupTargetRequest) -> Result<A
         is_append_only: request.is_append_only,
         is_key_confirmed: is_given,
         pruned_at_ms: wall_ms(),
+        checked_at_ms: Some(wall_ms()),
         problem: String::new(),
     };
     let store = |view: &ClusterView| {
@@ -292,6 +293,20 @@ pub fn delete_plan(view: &ClusterView, name: &str) -> Result<Transaction, ApiErr
     }
 }
 
+/// Only a full check clears a problem that begins like this, and nothing else replaces it.
+const DAMAGED: &str = "its data is damaged";
+
+pub fn note_failure(target: &mut BackupTarget, work: RepositoryWork, is_damage: bool, text: &str) {
+    target.problem = match work {
+        RepositoryWork::WeeklyCheck | RepositoryWork::Check { reads_data: true } if is_damage => {
+            format!("{DAMAGED}: {text}")
+        }
+        _ if target.problem.starts_with(DAMAGED) => return,
+        RepositoryWork::Prune => format!("its pruning has failed: {text}"),
+        RepositoryWork::WeeklyCheck | RepositoryWork::Check { .. } => format!("its check has failed: {text}"),
+    };
+}
+
 pub async fn maintain(job: &Running, target: &ShortName, work: RepositoryWork) -> Result<String, ApiError> {
     let (request, step, done, word) = match work {
         RepositoryWork::Prune => (Request::Prune, "frees space", "its space is freed", "its pruning"),
@@ -301,6 +316,11 @@ pub async fn maintain(job: &Running, target: &ShortName, work: RepositoryWork) -
                 false => ("its lists have no errors; the data was not read", "its check"),
             };
             (Request::Check { reads_data }, "checks it", done, word)
+        }
+        RepositoryWork::WeeklyCheck => {
+            let (part, parts) = (backups::part_to_check(wall_ms()), backups::CHECK_PARTS);
+            let done = "its lists, and the part of its data that was read, have no errors";
+            (Request::CheckPart { part, parts }, "checks it", done, "its check")
         }
     };
     job.step(step, 0);

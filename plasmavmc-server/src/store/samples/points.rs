@@ -62,6 +62,7 @@ pub fn target() -> BackupTarget {
         is_append_only: true,
         is_key_confirmed: false,
         pruned_at_ms: 1,
+        checked_at_ms: None,
         problem: "p".to_owned(),
     }
 }

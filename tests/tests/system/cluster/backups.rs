@@ -105,6 +105,37 @@ mod slow {
     }
 
     #[test]
+    fn neither_restic_nor_forged_backups_destroy_a_backup_and_small_changes_take_little_room() {
+        typed(
+            false,
+            r#"
+        plasmavmc backup target add nas $LAB/nas >key
+        soon guest web 'test -b /dev/vda && dd if=/dev/urandom of=/dev/vda bs=1M count=32 conv=fsync 2>/dev/null'
+        job=$(plasmavmc backup create web --no-wait); until [[ $(ls nas/locks 2>/dev/null) ]]; do :; done
+        worker=$(pgrep -P $(pgrep -f "^$SERVER .*${POOL%/pools/*} ") -f plasmavmc-backup); kill -STOP $worker
+        refuses 'already locked' restic --no-cache prune; kill -CONT $worker; plasmavmc op wait $job; [[ -z $(ls nas/locks) ]]
+
+        restic --no-cache check --read-data >/dev/null & restic=$!
+        until [[ $(ls nas/locks | grep -v tmp) ]]; do :; done; kill -STOP $restic
+        refuses 'restic has locked it' plasmavmc backup create web; kill -CONT $restic; wait $restic
+
+        guest web 'for at in 1 5 9 13 17 21 25 29; do dd if=/dev/urandom of=/dev/vda bs=4k seek=$((at * 256)) count=1 conv=fsync; done 2>/dev/null'
+        says ' 2\.[0-9] MiB added' plasmavmc backup create web
+
+        plasmavmc backup plan set nightly --no-test; soon says nightly plasmavmc backup list web; plasmavmc backup plan delete nightly
+
+        # The index names a file that is gone.
+        pack=$(find nas/data -type f -size +8M | head -1); mv $pack pack
+        soon refuses "${pack##*/}" plasmavmc backup create web; mv pack $pack
+
+        forge() { restic -q --no-cache backup --host web --tag vm=$(plasmavmc vm get web | awk '/^id/ {print $2}'),plan=nightly --time "$(date -d "$1" '+%F %T')" key; }
+        expire="env RESTIC_PASSWORD=$(<key) ${SERVER%/*}/plasmavmc-backup expire nas --keep-last 1"
+        forge '+1 minute'; says 'deleted: 0' $expire
+        forge '+2 months'; refuses 'has arrived at' $expire --keep-within 0; [[ $(ls nas/snapshots | wc -l) == 5 ]]"#,
+        );
+    }
+
+    #[test]
     fn backups_go_to_an_append_only_server_and_over_sftp_and_a_target_that_hangs_holds_up_no_guest() {
         typed(
             false,

@@ -150,7 +150,12 @@ async fn rage(cluster: &HostedCluster, options: &Options) -> Result<Report> {
                 .push(format!("number {}: {error:#}", torture.report.faults));
         }
     }
-    let checked = script(cluster, 0, &format!("{RESTIC}restic --no-cache check --read-data")).await;
+    let checked = script(
+        cluster,
+        0,
+        &format!("{RESTIC}restic --no-cache --no-lock check --read-data"),
+    )
+    .await;
     let (said, mut report) = (torture.journal.said(), torture.report);
     report.problems.extend(checked.err().map(|error| format!("{error:#}")));
     report.problems.extend(said.faults);

@@ -1,0 +1,64 @@
+//! Retention on the machine that has an append-only target.
+//!
+//! Must never: believe what the cluster has written. Whoever has taken it over has the key, and can add any file.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use jiff::tz::TimeZone;
+use jiff::{SignedDuration, Timestamp};
+use plasmavmc_storage::backup::BackupError;
+use plasmavmc_types::{Keep, Repository};
+use rustic_core::repofile::SnapshotFile;
+use rustic_core::{CheckOptions, FileType};
+
+use crate::error::from_rustic;
+use crate::read::{Opened, backup_of};
+use crate::serve::{check, expired, open, prune};
+
+/// How long after the time in it a backup may arrive. Clocks differ, and a first backup takes days.
+const PLAUSIBLE_DELAY: std::ops::RangeInclusive<SignedDuration> =
+    SignedDuration::from_hours(-1)..=SignedDuration::from_hours(14 * 24);
+
+/// Returns how many backups were deleted.
+pub fn run(repository: &Repository, keep: Keep, keep_within_days: u16) -> Result<usize, BackupError> {
+    let watch = Arc::default();
+    let deleted = open(repository, &watch, false).and_then(|(opened, locks, _)| {
+        locks.shared(&watch, || {
+            delete(&opened, Path::new(&repository.url), keep, keep_within_days)
+        })
+    });
+    deleted.map_err(|error| watch.explain(error))
+}
+
+fn delete(opened: &Opened, directory: &Path, keep: Keep, keep_within_days: u16) -> Result<usize, BackupError> {
+    let mut snapshots = opened.get_all_snapshots().map_err(from_rustic)?;
+    snapshots.retain(|snapshot| backup_of(snapshot).is_some_and(|backup| !backup.plan.is_empty()));
+    for snapshot in &mut snapshots {
+        snapshot.time = arrival(directory, snapshot)?.to_zoned(TimeZone::system());
+    }
+    let recent = Timestamp::now() - SignedDuration::from_hours(24 * i64::from(keep_within_days));
+    let old = expired(snapshots, keep)?
+        .into_iter()
+        .filter(|snapshot| snapshot.time.timestamp() < recent);
+    let old: Vec<_> = old.map(|snapshot| snapshot.id).collect();
+    // A forged index could say that a worthless file has the data of a real one, which would then be pruned.
+    check(opened, CheckOptions::default().read_data(true))?;
+    opened.delete_snapshots(&old).map_err(from_rustic)?;
+    prune(opened).map(|()| old.len())
+}
+
+fn arrival(directory: &Path, snapshot: &SnapshotFile) -> Result<Timestamp, BackupError> {
+    let id = snapshot.id.to_hex();
+    let file = directory.join(FileType::Snapshot.dirname()).join(id.as_str());
+    let arrived = Timestamp::try_from(file.metadata()?.modified()?).unwrap_or_default();
+    let dated = snapshot.time.timestamp();
+    if PLAUSIBLE_DELAY.contains(&arrived.duration_since(dated)) {
+        return Ok(arrived);
+    }
+    Err(BackupError::Damaged(format!(
+        "backup {id} is dated {dated:.0}, but has arrived at {arrived:.0}. Somebody may try to get the real ones deleted, so \
+         nothing was. If you know the cause: 'restic forget {id}'",
+        id = id.as_str()
+    )))
+}

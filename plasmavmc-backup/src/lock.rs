@@ -1,0 +1,198 @@
+//! restic's locks, which rustic does not have. They keep `restic prune` from deleting what a backup is about to rely on.
+//!
+//! A lock is a file in `locks/`, encrypted like all others. Its owner replaces it every five minutes, and after thirty it is stale.
+
+use std::fs;
+use std::io;
+use std::path::PathBuf;
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+use std::time::Duration;
+
+use aes256ctr_poly1305aes::aead::{Aead, Nonce};
+use aes256ctr_poly1305aes::{Aes256CtrPoly1305Aes as Cipher, Key};
+use http::Method;
+use jiff::{SignedDuration, Timestamp};
+use plasmavmc_storage::backup::BackupError;
+use rustic_core::Id;
+use rustic_core::repofile::MasterKey;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use crate::error::text_of;
+use crate::rest::Rest;
+use crate::watch::Watch;
+
+const DIRECTORY: &str = "locks";
+const USER: &str = "plasmavmc";
+const REFRESH_EVERY: Duration = Duration::from_secs(300);
+const STALE_AFTER: SignedDuration = SignedDuration::from_mins(30);
+const NONCE_BYTES: usize = 16;
+/// The first byte of a file that is compressed.
+const ZSTD: u8 = 2;
+const MAX_LOCK_BYTES: usize = 64 << 10;
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Lock {
+    time: String,
+    exclusive: bool,
+    hostname: String,
+    username: String,
+    pid: u32,
+}
+
+/// Where the locks of a repository are.
+#[derive(Clone)]
+pub enum Store {
+    Directory(PathBuf),
+    Rest(Rest),
+}
+
+impl Store {
+    fn ask(rest: &Rest, method: &Method, id: &str, body: &[u8]) -> io::Result<Vec<u8>> {
+        let answer = rest.ask(method, &format!("{DIRECTORY}/{id}"), None, body);
+        answer
+            .map_err(|error| io::Error::other(text_of(&error)))?
+            .ok_or_else(|| io::ErrorKind::NotFound.into())
+    }
+
+    fn list(&self) -> io::Result<Vec<String>> {
+        match self {
+            Self::Directory(root) => {
+                let names = fs::read_dir(root.join(DIRECTORY))?
+                    .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
+                names.collect()
+            }
+            Self::Rest(rest) => {
+                let listed = rest
+                    .list_directory(DIRECTORY)
+                    .map_err(|error| io::Error::other(text_of(&error)))?;
+                Ok(listed.iter().map(|(id, _)| id.to_hex().to_string()).collect())
+            }
+        }
+    }
+
+    fn read(&self, id: &str) -> io::Result<Vec<u8>> {
+        match self {
+            Self::Directory(root) => fs::read(root.join(DIRECTORY).join(id)),
+            Self::Rest(rest) => Self::ask(rest, &Method::GET, id, &[]),
+        }
+    }
+
+    fn write(&self, id: &str, content: &[u8]) -> io::Result<()> {
+        match self {
+            Self::Directory(root) => {
+                // Not its parents: the repository may have been unmounted.
+                match fs::create_dir(root.join(DIRECTORY)) {
+                    Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+                    _ => {}
+                }
+                let file = tempfile::NamedTempFile::new_in(root.join(DIRECTORY))?;
+                fs::write(&file, content)?;
+                Ok(file.persist(root.join(DIRECTORY).join(id)).map(drop)?)
+            }
+            Self::Rest(rest) => Self::ask(rest, &Method::POST, id, content).map(drop),
+        }
+    }
+
+    /// What stays becomes stale, and the next worker removes it.
+    fn remove(&self, id: &str) {
+        let _ = match self {
+            Self::Directory(root) => fs::remove_file(root.join(DIRECTORY).join(id)),
+            Self::Rest(rest) => Self::ask(rest, &Method::DELETE, id, &[]).map(drop),
+        };
+    }
+}
+
+pub struct Locks {
+    store: Store,
+    cipher: Cipher,
+}
+
+impl Locks {
+    pub fn new(store: Store, key: &MasterKey) -> Self {
+        let key = [&key.encrypt[..], &key.mac.k, &key.mac.r].concat();
+        let cipher = Cipher::new(Key::from_slice(&key));
+        Self { store, cipher }
+    }
+
+    /// Does work under a shared lock. Fails while restic has an exclusive one.
+    pub fn shared<T>(&self, watch: &Watch, work: impl FnOnce() -> Result<T, BackupError>) -> Result<T, BackupError> {
+        let unlockable = |error: io::Error| BackupError::Target(format!("it cannot be locked: {error}"));
+        let mut held = watch.time(|| self.create()).map_err(unlockable)?;
+        let (working, ended) = sync_channel::<()>(0);
+        std::thread::scope(|scope| {
+            scope.spawn(move || {
+                // If it is lost all the same, the check before the commit of a backup notices the damage.
+                while ended.recv_timeout(REFRESH_EVERY) == Err(RecvTimeoutError::Timeout) {
+                    if let Ok(next) = self.create() {
+                        self.store.remove(&std::mem::replace(&mut held, next));
+                    }
+                }
+                watch.time(|| self.store.remove(&held));
+            });
+            // Whoever locks at the same time sees our lock, or we see theirs.
+            let done = match watch.time(|| self.exclusive()).map_err(unlockable) {
+                Ok(None) => work(),
+                Ok(Some(Lock { username, hostname, .. })) => Err(BackupError::Target(format!(
+                    "restic has locked it, as {username:?} on {hostname:?}. If that has ended: 'restic unlock'"
+                ))),
+                Err(error) => Err(error),
+            };
+            drop(working);
+            done
+        })
+    }
+
+    fn create(&self) -> io::Result<String> {
+        let lock = Lock {
+            time: Timestamp::now().to_string(),
+            exclusive: false,
+            hostname: fs::read_to_string("/proc/sys/kernel/hostname")?.trim().to_owned(),
+            username: USER.to_owned(),
+            pid: std::process::id(),
+        };
+        let nonce: [u8; NONCE_BYTES] = rand::random();
+        let encrypted = self.cipher.encrypt(
+            Nonce::<Cipher>::from_slice(&nonce),
+            serde_json::to_vec(&lock)?.as_slice(),
+        );
+        let content = [
+            &nonce[..],
+            &encrypted.map_err(|error| io::Error::other(error.to_string()))?,
+        ]
+        .concat();
+        let id = Id::new(Sha256::digest(&content).into()).to_hex().to_string();
+        self.store.write(&id, &content).map(|()| id)
+    }
+
+    /// `None`: it is gone, or is no lock.
+    fn read(&self, id: &str) -> Option<Lock> {
+        let content = self.store.read(id).ok()?;
+        let (nonce, encrypted) = content.split_at_checked(NONCE_BYTES)?;
+        let plain = self
+            .cipher
+            .decrypt(Nonce::<Cipher>::from_slice(nonce), encrypted)
+            .ok()?;
+        match plain.split_first()? {
+            (&ZSTD, packed) => serde_json::from_slice(&zstd::bulk::decompress(packed, MAX_LOCK_BYTES).ok()?).ok(),
+            _ => serde_json::from_slice(&plain).ok(),
+        }
+    }
+
+    /// Also removes the stale locks of workers that were killed.
+    fn exclusive(&self) -> io::Result<Option<Lock>> {
+        for id in self.store.list()? {
+            let Some(lock) = self.read(&id) else { continue };
+            let is_stale = lock
+                .time
+                .parse()
+                .is_ok_and(|time| Timestamp::now().duration_since(time) > STALE_AFTER);
+            if is_stale && lock.username == USER {
+                self.store.remove(&id);
+            } else if !is_stale && lock.exclusive {
+                return Ok(Some(lock));
+            }
+        }
+        Ok(None)
+    }
+}
