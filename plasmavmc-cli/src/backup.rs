@@ -185,10 +185,12 @@ async fn restore(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
     let (vm, (backup, exists)) = (&args.which.vm, find(context, &args.which).await?);
     if exists && args.new_name.is_none() && !args.yes {
         confirm(&format!(
-            "Discard what {vm} has written since then, and its snapshots? (--as NAME would not.)"
+            "Replace the disks and snapshots of {vm} with it? (--as NAME would not.)"
         ))?;
     }
     let request = RestoreBackupRequest {
+        replaces: if exists { backup.vm_id } else { String::new() },
+        host_is_dead: args.host_is_dead,
         id: backup.id,
         target: backup.target,
         new_name: args.new_name.unwrap_or_default(),

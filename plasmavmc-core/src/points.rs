@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 
 use plasmavmc_types::{
     CopyState, Disk, DiskFormat, DiskWork, HostId, Job, ObservedState, OperationId, OperationKind, PowerWanted,
-    RestorePoints, ShortName, Snapshot, Task, VmId, VmRecord,
+    ReplacedDisks, RestorePoints, ShortName, Snapshot, Task, VmId, VmRecord,
 };
 
 use crate::code::Code;
@@ -284,6 +284,13 @@ impl<'a> AtHome<'a> {
                 let message = format!("VM {name} has a snapshot {snapshot} already: choose another name");
                 Err(not_now("SNAPSHOT_EXISTS", message))
             }
+            DiskWork::Snapshot { snapshot, .. } if snapshot.as_str() == ReplacedDisks::NAME => {
+                let message = format!(
+                    "the name {snapshot} is for the disks that a restore or revert replaces: choose another one"
+                );
+                Err(not_now("SNAPSHOT_EXISTS", message))
+            }
+            DiskWork::Revert { snapshot } if replaced(self.view, self.id(), snapshot).is_some() => Ok(()),
             DiskWork::Snapshot { .. } if snapshots.len() >= MAX_SNAPSHOTS => {
                 let message = format!("VM {name} has {MAX_SNAPSHOTS} snapshots, which is the limit: delete one");
                 Err(not_now("TOO_MANY_SNAPSHOTS", message))
@@ -299,12 +306,16 @@ impl<'a> AtHome<'a> {
         write.expect_seen(Key::Placement(self.id()), self.vm.placement.as_ref())
     }
 
-    /// Commits that the files of this job replace the disks. The first `snapshots` stay. `None`: something of the VM
-    /// may still run.
-    pub fn replace(&self, job: OperationId, snapshots: usize, now_ms: u64) -> Option<Transaction> {
+    /// Commits that the files of this job replace the disks, and have these snapshots. `None`: something of the VM may
+    /// still run.
+    pub fn replace(&self, job: OperationId, snapshots: Vec<Snapshot>, now_ms: u64) -> Option<Transaction> {
         let write = self.edit(|points| {
             points.replacing = Some(job);
-            points.snapshots.truncate(snapshots);
+            points.replaced = Some(ReplacedDisks {
+                job,
+                at_ms: now_ms,
+                snapshots: std::mem::replace(&mut points.snapshots, snapshots),
+            });
         });
         let write = write.expect_seen(Key::Status(self.id()), self.vm.status.as_ref());
         match Known::of(self.view, self.id()) {
@@ -335,6 +346,22 @@ pub fn edit(view: &ClusterView, id: VmId, change: impl FnOnce(&mut RestorePoints
         .expect(Key::VmRecord(id), record.revision)
         .expect_seen(Key::Points(id), vm.points.as_ref());
     Some(write.put(Entry::Points(id, points)))
+}
+
+/// The replaced disks of a VM, if it has some and this is their name.
+pub fn replaced(view: &ClusterView, vm: VmId, name: &ShortName) -> Option<ReplacedDisks> {
+    of(view, vm).replaced.filter(|_| name.as_str() == ReplacedDisks::NAME)
+}
+
+/// Gives up the replaced disks of one VM of this host whose time is over.
+pub fn expire_replaced(view: &ClusterView, host: HostId, now_ms: u64) -> Option<Transaction> {
+    let is_over = |vm: &VmView| {
+        let replaced = vm.points.as_ref().and_then(|points| points.value.replaced.as_ref());
+        vm.concerns(host)
+            && replaced.is_some_and(|replaced| now_ms.saturating_sub(replaced.at_ms) >= ReplacedDisks::KEPT_MS)
+    };
+    let mut expired = view.vms.iter().filter(|(_, vm)| is_over(vm));
+    expired.find_map(|(vm, _)| edit(view, *vm, |points| points.replaced = None))
 }
 
 /// A snapshot, with its place among those of its VM.

@@ -220,7 +220,9 @@ fn refuse_privileges(
 fn amounts_of(view: &ClusterView, vm: VmId, spec: &VmSpec, new_snapshots: u64) -> [u64; 3] {
     let running_mb = view.vms.get(&vm).map_or(0, running_memory_mb);
     let being_taken = points::jobs_of(view, vm).filter(|(_, work)| matches!(work, DiskWork::Snapshot { .. }));
-    let snapshots = (points::of(view, vm).snapshots.len() + being_taken.count()) as u64 + new_snapshots;
+    let stored = points::of(view, vm);
+    let replaced = stored.replaced.map_or(0, |replaced| replaced.snapshots.len() + 1);
+    let snapshots = (stored.snapshots.len().max(replaced) + being_taken.count()) as u64 + new_snapshots;
     let disks_mb: u64 = spec.disks.iter().map(|disk| disk.size_mb).sum();
     [1, spec.memory_mb.max(running_mb), disks_mb * (1 + snapshots)]
 }

@@ -72,6 +72,9 @@ pub enum DiskWork {
         target: ShortName,
         backup: String,
         start: bool,
+        /// The new VM takes the place of the one that the backup is of, which is deleted if it still exists.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        succeeds: bool,
     },
     /// Creates a VM without a network, from which people copy files.
     Open {

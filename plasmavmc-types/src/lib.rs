@@ -53,7 +53,9 @@ pub use migration::{Migration, MigrationSide, Receiver};
 pub use name::{HostName, LabelKey, LabelValue, PoolName, RequestId, ShortName, TokenId, UserName, VmName};
 pub use network::{Lan, Network, NetworkAddress, NetworkKind, Private, is_made_by_people};
 pub use operation::{Decision, Operation, OperationError, OperationKind, OperationState, OperationStep};
-pub use points::{BackupFailure, BackupState, BootedBackup, Consistency, LastBackup, RestorePoints, Snapshot};
+pub use points::{
+    BackupFailure, BackupState, BootedBackup, Consistency, LastBackup, ReplacedDisks, RestorePoints, Snapshot,
+};
 pub use reference::VmRef;
 pub use role::Role;
 pub use spec::{

@@ -20,6 +20,25 @@ pub struct RestorePoints {
     pub replacing: Option<OperationId>,
     /// This job has switched the VM off to replace its disks. However it ends, the VM is started again.
     pub stopped_by: Option<OperationId>,
+    /// What the last restore or revert has replaced. It is kept for a day.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replaced: Option<ReplacedDisks>,
+}
+
+/// The disks of a VM as they were before a restore or a revert. Users see them as a snapshot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplacedDisks {
+    /// The job that replaced them. Its id names their directory.
+    pub job: OperationId,
+    pub at_ms: u64,
+    /// The snapshots that they had.
+    pub snapshots: Vec<Snapshot>,
+}
+
+impl ReplacedDisks {
+    /// Their name among the snapshots.
+    pub const NAME: &str = "undo";
+    pub const KEPT_MS: u64 = 24 * 3_600_000;
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -308,6 +308,10 @@ step('a snapshot is taken, reverted to and deleted, and a backup is made', async
   await page.locator('dialog, .activity').first().waitFor({ state: 'detached' });
   await page.presses('Delete one');
   await page.presses('Delete');
+  await page.getByRole('button', { name: 'Delete one' }).waitFor({ state: 'detached' });
+  await page.locator('dialog, .activity').first().waitFor({ state: 'detached' });
+  await page.presses('Delete undo');
+  await page.presses('Delete');
   await page.sees('It has no snapshot.');
 
   await page.follows('Backups');
@@ -317,7 +321,7 @@ step('a snapshot is taken, reverted to and deleted, and a backup is made', async
   await page.row('by hand').getByText('VM was off').waitFor();
   await audit(page);
   await page.getByRole('button', { name: /^Restore [0-9a-f]{8}$/ }).click();
-  await page.sees('and so are all its snapshots');
+  await page.sees('and its snapshots are replaced');
   await page.presses('Restore');
   await until('the restore', async () => /restore.*files.*done/.test(await cli('op list --all')));
   await page.follows('Overview');

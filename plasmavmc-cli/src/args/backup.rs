@@ -181,6 +181,9 @@ pub struct RestoreArgs {
     /// The host of a VM that is created [default: the best one]
     #[arg(long)]
     pub host: Option<String>,
+    /// You have made sure that the VM's host is off: create the VM on another one, with its name and addresses
+    #[arg(long, conflicts_with = "new_name")]
+    pub host_is_dead: bool,
     /// Start a VM that is created
     #[arg(long)]
     pub start: bool,

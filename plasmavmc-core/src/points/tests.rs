@@ -130,7 +130,7 @@ fn disks_are_replaced_only_while_off_and_their_replica_no_longer_counts() {
     let replace = |cluster: &Cluster| {
         AtHome::of(&cluster.view, vm_id(1))
             .unwrap()
-            .replace(operation_id(5), 0, 1)
+            .replace(operation_id(5), Vec::new(), 1)
     };
     let running = with_disk(Cluster::of_hosts(2), 1, 1);
     assert!(replace(&running).is_none());
@@ -188,4 +188,18 @@ fn a_job_does_not_start_a_vm_that_somebody_has_stopped_meanwhile() {
     let (stop, start) = (OperationKind::Stop { force: true }, OperationKind::Start);
     assert!(order(stop, job) && order(start, job) && !order(start, job));
     assert!(order(stop, job) && order(stop, None) && !order(start, job));
+}
+
+#[test]
+fn replaced_disks_are_given_up_after_a_day() {
+    let mut cluster = with_disk(Cluster::of_hosts(2), 1, 1);
+    let replaced = ReplacedDisks {
+        job: operation_id(5),
+        at_ms: 1,
+        snapshots: Vec::new(),
+    };
+    change(&mut cluster, 1, |points| points.replaced = Some(replaced));
+    assert_eq!(expire_replaced(&cluster.view, host_id(1), ReplacedDisks::KEPT_MS), None);
+    let expired = expire_replaced(&cluster.view, host_id(1), ReplacedDisks::KEPT_MS + 1).unwrap();
+    assert!(expired.apply_to(&mut cluster.view, 900) && of(&cluster.view, vm_id(1)).replaced.is_none());
 }

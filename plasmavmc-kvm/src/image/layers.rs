@@ -118,15 +118,26 @@ pub fn remove_unused(volume: &Path) -> io::Result<()> {
     unused.try_for_each(|file| remove(file))
 }
 
-/// Gives a volume another name with `rename`. Its layers have both names meanwhile, so a crash loses none.
-pub fn rename_volume(from: &Path, to: &Path, rename: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+/// Gives a file a second name, unless that exists.
+pub fn link(from: &Path, to: &Path) -> io::Result<()> {
+    match fs::hard_link(from, to) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        linked => linked,
+    }
+}
+
+/// Makes the layers of one volume those of another one as well, and returns them.
+pub fn link_layers(from: &Path, to: &Path) -> io::Result<Vec<PathBuf>> {
     let layers = list(from, LAYER)?;
     for layer in &layers {
-        match fs::hard_link(layer, beside(to, LAYER, tag_in(layer, LAYER).unwrap_or_default())) {
-            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
-            _ => {}
-        }
+        link(layer, &beside(to, LAYER, tag_in(layer, LAYER).unwrap_or_default()))?;
     }
+    Ok(layers)
+}
+
+/// Gives a volume another name with `rename`. Its layers have both names meanwhile, so a crash loses none.
+pub fn rename_volume(from: &Path, to: &Path, rename: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    let layers = link_layers(from, to)?;
     sync_beside(to)?;
     rename()?;
     sync_beside(to)?;

@@ -170,6 +170,10 @@ pub async fn order(backend: &Backend, vm: VmId, kind: OperationKind, job: Option
         job,
         ..Order::new(vm.to_string(), kind, waits, 0)
     };
+    order_as_admin(backend, order).await
+}
+
+pub async fn order_as_admin(backend: &Backend, order: Order) -> Result<(), ApiError> {
     let caller = Caller {
         deadline: Instant::now() + ORDER_WITHIN,
         role: Role::Admin,
@@ -188,6 +192,12 @@ pub async fn keep_working(place: Arc<Member>) {
                 if let Err(error) = restore::start_again(backend, vm, job).await {
                     tracing::debug!(%vm, %error, "it is not started again yet");
                 }
+            }
+            let expire = |view: &ClusterView| points::expire_replaced(view, backend.host, wall_ms());
+            if backend.cache.read(expire).is_some()
+                && let Err(error) = backend.change(|view| Ok(expire(view))).await
+            {
+                tracing::debug!(%error, "replaced disks are kept a little longer");
             }
             // Whatever keeps backups from beginning shows when they are overdue.
             if let Err(error) = follow_plans(backend).await {
@@ -246,9 +256,12 @@ async fn carry_out(job: &Running, task: &Task) -> Result<String, ApiError> {
             DiskWork::Revert { snapshot } => snapshots::revert(job, *vm, snapshot).await,
             DiskWork::Backup { target, plan } => backup::write(job, *vm, target, plan.as_ref()).await,
             DiskWork::Restore { target, backup } => restore::in_place(job, *vm, target, backup).await,
-            DiskWork::Recreate { target, backup, start } => {
-                restore::anew(job, (*vm, name), (target, backup), *start).await
-            }
+            DiskWork::Recreate {
+                target,
+                backup,
+                start,
+                succeeds,
+            } => restore::anew(job, (*vm, name), (target, backup), *start, *succeeds).await,
             DiskWork::Open { target, backup } => restore::temporary(job, (*vm, name), (target, backup)).await,
             DiskWork::Test { target } => restore::test(job, *vm, target).await,
             // These are entered before they are stored.

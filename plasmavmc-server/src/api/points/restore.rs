@@ -2,19 +2,22 @@
 //!
 //! Must never: stop a VM or touch its disks before the whole backup has been read and written.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use plasmavmc_core::code::Code;
+use plasmavmc_core::lifecycle::refuse_protected;
 use plasmavmc_core::points::{self, AtHome};
 use plasmavmc_core::restored::{self, Purpose};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::{self, RestoreBackupRequest};
 use plasmavmc_storage::backup::{BackupError, Frame, Request, Saved, Worker};
 use plasmavmc_types::{
-    AgentHealth, AgentPolicy, BackupState, BootedBackup, Disk, DiskWork, HostId, LastBackup, ObservedState,
-    OperationId, OperationKind, PowerWanted, ShortName, Task, VmId, VmName, VmNumber, VmRecord, VmRecordParts, VmSpec,
+    AgentHealth, AgentPolicy, BackupState, BootedBackup, Disk, DiskWork, LastBackup, ObservedState, OperationId,
+    OperationKind, PowerWanted, ReplacedDisks, ShortName, Snapshot, Task, VmId, VmName, VmNumber, VmRecord,
+    VmRecordParts, VmSpec,
 };
 use tokio::time::timeout;
 use uuid::Uuid;
@@ -23,9 +26,11 @@ use super::backups::{SHORT_ID, edit_state};
 use super::jobs::{self, Running, commit_for, order};
 use super::{disks_of, mib, refused, settings, targets};
 use crate::api::requests::Asked;
+use crate::api::vms::act::Order;
 use crate::api::{ApiError, Backend, find_host};
 use crate::clock::wall_ms;
 use crate::host_agent::disks::{DisksError, Staging};
+use crate::store::Transaction;
 use crate::task;
 
 /// From a forced stop until the copies of the disks say that nothing runs.
@@ -63,30 +68,53 @@ pub fn new_record(view: &ClusterView, id: VmId, spec: VmSpec, number: Option<VmN
     })?)
 }
 
-/// The VM that a backup gives in this cluster, and what is different about it.
-fn recreated(
-    view: &ClusterView,
-    saved: &Saved,
-    vm: (VmId, &VmName),
+/// What to make of a backup.
+#[derive(Debug, Clone, Copy)]
+struct NewVm<'a> {
+    id: VmId,
+    name: &'a VmName,
     purpose: Purpose,
-) -> Result<(VmRecord, Vec<String>), ApiError> {
-    let old = settings::record_in(saved)?;
-    let disks: BTreeSet<String> = saved.sizes.keys().cloned().collect();
-    let adapted = restored::adapted(view, (old.spec(), &disks), vm, purpose)?;
-    let number = (purpose == Purpose::Same).then_some(old.number());
-    let record = new_record(view, vm.0, adapted.spec, number)?;
-    let is_temporary = matches!(purpose, Purpose::Test | Purpose::Open);
-    Ok((
-        if is_temporary { record.into_temporary() } else { record },
-        adapted.notes,
-    ))
+    /// Whether its disks and drives may use images of the cluster.
+    uses_images: bool,
 }
 
-fn purpose_of(saved: &Saved, vm: VmId) -> Purpose {
-    if saved.backup.vm == vm {
-        Purpose::Same
-    } else {
-        Purpose::Copy
+impl<'a> NewVm<'a> {
+    fn new((id, name): (VmId, &'a VmName), purpose: Purpose) -> Self {
+        Self {
+            id,
+            name,
+            purpose,
+            uses_images: true,
+        }
+    }
+
+    /// The VM that a backup gives in this cluster, and what is different about it.
+    fn record(self, view: &ClusterView, saved: &Saved) -> Result<(VmRecord, Vec<String>), ApiError> {
+        let mut view = Cow::Borrowed(view);
+        if let Some(record) = self.predecessor(&view, saved) {
+            refuse_protected(record.spec())?;
+            let (deletion, revision) = (Transaction::new().put(record.delete()?), view.revision);
+            deletion.apply_to(view.to_mut(), revision);
+        }
+        if !self.uses_images {
+            view.to_mut().images.clear();
+        }
+        let old = settings::record_in(saved)?;
+        let disks: BTreeSet<String> = saved.sizes.keys().cloned().collect();
+        let adapted = restored::adapted(&view, (old.spec(), &disks), (self.id, self.name), self.purpose)?;
+        let number = (self.purpose == Purpose::Same).then_some(old.number());
+        let record = new_record(&view, self.id, adapted.spec, number)?;
+        let is_temporary = matches!(self.purpose, Purpose::Test | Purpose::Open);
+        Ok((
+            if is_temporary { record.into_temporary() } else { record },
+            adapted.notes,
+        ))
+    }
+
+    /// The VM that has to be deleted, because this one gets its name and addresses.
+    fn predecessor<'v>(self, view: &'v ClusterView, saved: &Saved) -> Option<&'v VmRecord> {
+        let record = &view.vms.get(&saved.backup.vm)?.record.as_ref()?.value;
+        (self.purpose == Purpose::Same && record.id() != self.id && !record.is_deleted()).then_some(record)
     }
 }
 
@@ -112,40 +140,98 @@ fn check_fit(home: &AtHome<'_>, saved: &Saved) -> Result<(), ApiError> {
 pub async fn begin(backend: &Backend, mut request: RestoreBackupRequest) -> Result<api::Operation, ApiError> {
     let asked = Asked::new("RestoreBackup", &std::mem::take(&mut request.request_id), &request)?;
     let (target, saved) = describe(backend, &request.target, &request.id).await?;
-    let (vm, name) = match request.new_name.as_str() {
-        "" if request.temporary => {
-            let (field, problem) = ("new_name".to_owned(), "is needed for a temporary VM".to_owned());
-            return Err(ApiError::Field { field, problem });
-        }
-        "" => (saved.backup.vm, VmName::new(saved.backup.name.as_str())?),
-        name => (VmId::from_uuid(Uuid::new_v4()), VmName::new(name)?),
-    };
-    let heard = backend.look(|_, heard| heard.clone());
+    if request.temporary && request.new_name.is_empty() {
+        let (field, problem) = ("new_name".to_owned(), "is needed for a temporary VM".to_owned());
+        return Err(ApiError::Field { field, problem });
+    }
+    let (new_id, heard) = (VmId::from_uuid(Uuid::new_v4()), backend.look(|_, heard| heard.clone()));
     let choose = |view: &ClusterView| {
-        let (target, backup) = (target.clone(), saved.backup.id.clone());
-        if view.vms.contains_key(&vm) {
-            check_fit(&AtHome::of(view, vm)?, &saved)?;
-            return Ok((
-                jobs::task_of(view, vm, DiskWork::Restore { target, backup })?,
-                backend.host,
-            ));
-        }
-        let start = request.start;
-        let (purpose, work) = match request.temporary {
-            true => (Purpose::Open, DiskWork::Open { target, backup }),
-            false => (purpose_of(&saved, vm), DiskWork::Recreate { target, backup, start }),
+        let (target, backup, old_id) = (target.clone(), saved.backup.id.clone(), saved.backup.vm);
+        let old = view
+            .vms
+            .get(&old_id)
+            .and_then(|vm| vm.record.as_ref())
+            .map(|record| &record.value);
+        let (vm, name, purpose) = match old {
+            _ if request.temporary => (new_id, VmName::new(request.new_name.as_str())?, Purpose::Open),
+            _ if !request.new_name.is_empty() => (new_id, VmName::new(request.new_name.as_str())?, Purpose::Copy),
+            None => (old_id, VmName::new(saved.backup.name.as_str())?, Purpose::Same),
+            // Its id is taken until its host has confirmed the deletion.
+            Some(old) if old.is_deleted() => (new_id, VmName::new(saved.backup.name.as_str())?, Purpose::Same),
+            Some(old) => {
+                check_replaceable(backend, view, old, &request)?;
+                if !request.host_is_dead {
+                    check_fit(&AtHome::of(view, old_id)?, &saved)?;
+                    return Ok((
+                        jobs::task_of(view, old_id, DiskWork::Restore { target, backup })?,
+                        backend.host,
+                    ));
+                }
+                (new_id, old.spec().name.clone(), Purpose::Same)
+            }
         };
-        let (record, _) = recreated(view, &saved, (vm, &name), purpose)?;
+        let (start, succeeds) = (request.start, purpose == Purpose::Same && vm != old_id);
+        let work = match purpose {
+            Purpose::Open => DiskWork::Open { target, backup },
+            _ => DiskWork::Recreate {
+                target,
+                backup,
+                start,
+                succeeds,
+            },
+        };
+        let (record, _) = NewVm::new((vm, &name), purpose).record(view, &saved)?;
         let only = (!request.host.is_empty())
             .then(|| find_host(view, &request.host))
             .transpose()?;
-        let name = name.clone();
         Ok((
             Task::Disks { vm, name, work },
             restored::host_for(view, &heard, &record, only)?,
         ))
     };
     jobs::begin(backend, &asked, choose).await
+}
+
+/// Refuses to replace a VM that the caller has not named, or whose host is not as the caller thinks.
+fn check_replaceable(
+    backend: &Backend,
+    view: &ClusterView,
+    old: &VmRecord,
+    request: &RestoreBackupRequest,
+) -> Result<(), ApiError> {
+    let name = &old.spec().name;
+    if backend.find_vm(view, &request.replaces).ok() != Some(old.id()) {
+        let message = format!(
+            "the backup is of the VM that is now called {name}. To get it beside that VM, give it a name with --as NAME. To \
+             replace the disks of that VM: 'plasmavmc backup restore {name}'"
+        );
+        return Err(refused(Code::FailedPrecondition, "VM_EXISTS", message));
+    }
+    let host = view
+        .vms
+        .get(&old.id())
+        .and_then(|vm| vm.placement.as_ref())
+        .map(|placement| placement.value.host);
+    let session = host.and_then(|host| view.hosts.get(&host)?.session.as_ref());
+    let host = host.map(|host| view.host_name(host)).unwrap_or_default();
+    let (reason, message) = match (
+        session.is_some_and(|session| session.value.is_open()),
+        request.host_is_dead,
+    ) {
+        (true, true) => (
+            "HOST_ALIVE",
+            format!("host {host}, which has VM {name}, is online: leave out --host-is-dead"),
+        ),
+        (false, false) => (
+            "HOST_AWAY",
+            format!(
+                "host {host}, which has VM {name}, is offline. If it is only cut off, the VM still runs there. Make sure that \
+                 it is off, and restore the VM on another host: 'plasmavmc backup restore {name} --host-is-dead --start'"
+            ),
+        ),
+        _ => return Ok(()),
+    };
+    Err(refused(Code::FailedPrecondition, reason, message))
 }
 
 /// Writes the disks and the small files of a backup beside those of a VM.
@@ -179,7 +265,7 @@ pub async fn in_place(job: &Running, vm: VmId, target: &ShortName, backup: &str)
         check_fit(&home, &saved).map(|()| home.record.value.spec().clone())
     })?;
     stage(job, (reader, &saved), (vm, &spec)).await?;
-    let started = replace_disks(job, vm, |_| Ok(0)).await?;
+    let started = replace_disks(job, vm, |_| Ok(Vec::new())).await?;
     let newer = spec
         .written_disks()
         .filter(|disk| !saved.sizes.contains_key(disk.name.as_str()));
@@ -188,11 +274,11 @@ pub async fn in_place(job: &Running, vm: VmId, target: &ShortName, backup: &str)
 }
 
 /// Switches a VM off, gives it the files that the job has prepared, and starts it again if it was on. `snapshots` says
-/// how many of its snapshots stay.
+/// which snapshots these have.
 pub async fn replace_disks(
     job: &Running,
     vm: VmId,
-    snapshots: impl Fn(&ClusterView) -> Result<usize, ApiError> + Send + Sync + 'static,
+    snapshots: impl Fn(&ClusterView) -> Result<Vec<Snapshot>, ApiError> + Send + Sync + 'static,
 ) -> Result<String, ApiError> {
     job.step("replaces its disks", 0);
     let (place, id) = (Arc::clone(&job.place), job.id);
@@ -226,10 +312,14 @@ pub async fn replace_disks(
             false => replaced.map(|()| "the VM stays off"),
         }
     });
-    Ok(replaces
+    let started = replaces
         .await
-        .map_err(|stopped| ApiError::Internal(stopped.to_string()))??
-        .to_owned())
+        .map_err(|stopped| ApiError::Internal(stopped.to_string()))??;
+    let name = job.backend().cache.read(|view| view.vm_name(vm));
+    Ok(format!(
+        "{started}; for a day, 'plasmavmc vm snapshot revert {name} {}' brings back the disks that it had",
+        ReplacedDisks::NAME
+    ))
 }
 
 /// Starts a VM that this job has switched off. Unless that is refused for good, a failure leaves it to be tried again.
@@ -269,17 +359,28 @@ pub async fn create(
 async fn recreate(
     job: &Running,
     opened: (Worker, &Saved),
-    (vm, name): (VmId, &VmName),
-    (purpose, start): (Purpose, bool),
+    mut vm: NewVm<'_>,
+    start: bool,
 ) -> Result<Vec<String>, ApiError> {
     let (backend, saved): (&Backend, &Saved) = (job.backend(), opened.1);
-    let (first, notes) = backend.cache.read(|view| recreated(view, saved, (vm, name), purpose))?;
-    let here: Option<HostId> = Some(backend.host);
-    backend.look(|view, heard| restored::host_for(view, heard, &first, here))?;
-    stage(job, opened, (vm, first.spec())).await?;
+    let (with_images, _) = backend.cache.read(|view| vm.record(view, saved))?;
+    backend.look(|view, heard| restored::host_for(view, heard, &with_images, Some(backend.host)))?;
+    // The only host with an image may be dead. A backup has all data of its disks.
+    vm.uses_images = disks_of(&job.place)?.fetch_images(with_images.spec()).await.is_ok();
+    let (first, notes) = backend.cache.read(|view| vm.record(view, saved))?;
+    stage(job, opened, (vm.id, first.spec())).await?;
+    if let Some(old) = backend.cache.read(|view| vm.predecessor(view, saved).map(VmRecord::id)) {
+        let deletion = Order {
+            force_delete: true,
+            // They are newer than the backup, should their host come back.
+            keep_disks: true,
+            ..Order::new(old.to_string(), OperationKind::Delete, false, 0)
+        };
+        jobs::order_as_admin(backend, deletion).await?;
+    }
     // Addresses and numbers may have been taken meanwhile. The disks have to be those that were written.
     let record = |view: &ClusterView| {
-        let (record, _) = recreated(view, saved, (vm, name), purpose)?;
+        let (record, _) = vm.record(view, saved)?;
         (record.spec().disks == first.spec().disks)
             .then_some(record)
             .ok_or_else(|| DisksError::Unsteady.into())
@@ -292,9 +393,15 @@ pub async fn anew(
     vm: (VmId, &VmName),
     (target, backup): (&ShortName, &str),
     start: bool,
+    succeeds: bool,
 ) -> Result<String, ApiError> {
     let (reader, saved) = open(job.backend(), target, backup, true).await?;
-    let mut told = recreate(job, (reader, &saved), vm, (purpose_of(&saved, vm.0), start)).await?;
+    let purpose = if succeeds || saved.backup.vm == vm.0 {
+        Purpose::Same
+    } else {
+        Purpose::Copy
+    };
+    let mut told = recreate(job, (reader, &saved), NewVm::new(vm, purpose), start).await?;
     told.insert(0, if start { "the VM starts" } else { "the VM stays off" }.to_owned());
     Ok(told.join("; "))
 }
@@ -305,7 +412,7 @@ pub async fn temporary(
     (target, backup): (&ShortName, &str),
 ) -> Result<String, ApiError> {
     let (reader, saved) = open(job.backend(), target, backup, true).await?;
-    let mut told = recreate(job, (reader, &saved), vm, (Purpose::Open, true)).await?;
+    let mut told = recreate(job, (reader, &saved), NewVm::new(vm, Purpose::Open), true).await?;
     told.insert(
         0,
         "the VM starts without a network, and is deleted after a day".to_owned(),
@@ -335,7 +442,7 @@ pub async fn test(job: &Running, vm: VmId, target: &ShortName) -> Result<String,
     }
     let copy = VmId::from_uuid(job.id.as_uuid());
     let name = VmName::new(format!("backup-test-{}", &points::tag(job.id)[..SHORT_ID]))?;
-    recreate(job, (reader, &saved), (copy, &name), (Purpose::Test, true)).await?;
+    recreate(job, (reader, &saved), NewVm::new((copy, &name), Purpose::Test), true).await?;
     job.step(format!("boots it as VM {name}, without a network"), 0);
     let outcome = |view: &ClusterView| {
         let Some(known) = view.vms.get(&copy) else {

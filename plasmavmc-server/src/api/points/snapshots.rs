@@ -11,7 +11,7 @@ use plasmavmc_proto::api::{
     ListSnapshotsResponse, Operation, RevertSnapshotRequest,
 };
 use plasmavmc_proto::node::LayersRequest;
-use plasmavmc_types::{DiskWork, ShortName, Snapshot, VmId};
+use plasmavmc_types::{Consistency, DiskWork, ReplacedDisks, RestorePoints, ShortName, Snapshot, VmId};
 use tonic::{Request, Response, Status};
 
 use super::jobs::{Running, begin_for};
@@ -59,15 +59,36 @@ pub async fn take(job: &Running, vm: VmId, name: &ShortName, description: &str) 
 }
 
 pub async fn revert(job: &Running, vm: VmId, name: &ShortName) -> Result<String, ApiError> {
+    if let Some(replaced) = job.backend().cache.read(|view| points::replaced(view, vm, name)) {
+        disks_of(&job.place)?.stage_undo(vm, job.id, replaced.job).await?;
+        return replace_disks(job, vm, move |_| Ok(replaced.snapshots.clone())).await;
+    }
     let (_, snapshot) = job.backend().cache.read(|view| points::find(view, vm, name))?;
     let newer = disks_of(&job.place)?.stage_revert(vm, job.id, &snapshot).await?;
     // It may be deleted at any time.
     let name = name.clone();
-    let started = replace_disks(job, vm, move |view| Ok(points::find(view, vm, &name)?.0 + 1)).await?;
+    let up_to_it = move |view: &ClusterView| {
+        let mut snapshots = points::of(view, vm).snapshots;
+        snapshots.truncate(points::find(view, vm, &name)?.0 + 1);
+        Ok(snapshots)
+    };
+    let started = replace_disks(job, vm, up_to_it).await?;
     let newer = newer
         .iter()
         .map(|disk| format!("disk {disk} is newer than the snapshot, and stays as it is"));
     Ok(std::iter::once(started).chain(newer).collect::<Vec<_>>().join("; "))
+}
+
+fn as_snapshot(replaced: &ReplacedDisks) -> Option<Snapshot> {
+    Some(Snapshot {
+        name: ShortName::new(ReplacedDisks::NAME).ok()?,
+        description: "the disks before the last restore or revert; deleted after a day".to_owned(),
+        job: replaced.job,
+        created_at_ms: replaced.at_ms,
+        consistency: Consistency::Crash,
+        volumes: Vec::new(),
+        on_replicas: false,
+    })
 }
 
 /// The names of the hosts with disks of a VM that answer, each with the snapshots that it has.
@@ -129,7 +150,12 @@ impl SnapshotService for Api {
         let vm = backend
             .cache
             .read(|view| backend.find_vm(view, &request.get_ref().id))?;
-        let snapshots = backend.cache.read(|view| points::of(view, vm).snapshots);
+        let RestorePoints {
+            mut snapshots,
+            replaced,
+            ..
+        } = backend.cache.read(|view| points::of(view, vm));
+        snapshots.extend(replaced.as_ref().and_then(as_snapshot));
         let holders = if snapshots.is_empty() {
             Vec::new()
         } else {
@@ -168,6 +194,9 @@ impl SnapshotService for Api {
         let name = name_in("snapshot", &request.snapshot)?;
         let delete = |view: &ClusterView| {
             let vm = backend.find_vm(view, &request.id)?;
+            if points::replaced(view, vm, &name).is_some() {
+                return Ok(points::edit(view, vm, |points| points.replaced = None));
+            }
             let (index, _) = points::find(view, vm, &name)?;
             Ok(points::edit(view, vm, |points| drop(points.snapshots.remove(index))))
         };

@@ -3,11 +3,13 @@
 //! ```text
 //!   seal      all disks of a VM at one moment, with its replicas; reads what is sealed
 //!   stage     prepares files that replace disks, and gives them their names once that is committed
+//!   replaced  keeps the files that were replaced
 //!   tidy      merges layers that nobody keeps, and finishes what a server has left
 //!   ship      gives a new replica the sealed layers
 //! ```
 //! Must never: change the files of a VM without its turn, or on a view that may be old.
 
+mod replaced;
 mod seal;
 pub(super) mod ship;
 mod stage;
@@ -223,9 +225,15 @@ impl Disks {
                         .any(|tag| tags.contains(tag.as_str()))
             });
         }
-        Ok(snapshots
+        let mut names: Vec<String> = snapshots
             .into_iter()
             .map(|snapshot| snapshot.name.to_string())
-            .collect())
+            .collect();
+        if let Some(replaced) = points.replaced
+            && !self.replaced_here(vm, &spec, replaced.job).await?.is_empty()
+        {
+            names.push(plasmavmc_types::ReplacedDisks::NAME.to_owned());
+        }
+        Ok(names)
     }
 }

@@ -21,6 +21,7 @@ use plasmavmc_kvm::layers::on_disk;
 use plasmavmc_storage::content::Writer;
 use plasmavmc_types::{Disk, OperationId, PoolName, Snapshot, VmId, VmSpec, Volume};
 
+use super::replaced::{self, REPLACED};
 use super::{Disks, DisksError, Place, own_disks, spec_of, tag_of};
 use crate::chain::chain;
 use crate::host_agent::images::CopyError;
@@ -99,6 +100,17 @@ impl Disks {
         Ok(())
     }
 
+    /// Brings the images that a VM needs to this host.
+    pub async fn fetch_images(&self, spec: &VmSpec) -> Result<(), DisksError> {
+        loop {
+            // Each call waits for some seconds.
+            match self.provisioner.provide_images(spec).await {
+                Err(StartError::Copy(CopyError::UnderWay { .. })) => {}
+                provided => return Ok(provided?),
+            }
+        }
+    }
+
     /// Creates empty files for the disks that pass. They are about to get `data_bytes`, if that is known.
     pub async fn stage(
         &self,
@@ -111,12 +123,7 @@ impl Disks {
         // It is not known how the data is spread over several pools.
         self.check_room(&pools, if pools.len() == 1 { data_bytes } else { 0 })
             .await?;
-        // Each call waits for some seconds.
-        while let Err(error) = self.provisioner.provide_images(spec).await {
-            if !matches!(error, StartError::Copy(CopyError::UnderWay { .. })) {
-                return Err(error.into());
-            }
-        }
+        self.fetch_images(spec).await?;
         let known = std::sync::Arc::clone(&self.provisioner.pools);
         on_disk(move || {
             pools
@@ -182,6 +189,35 @@ impl Disks {
         Ok(newer.into_iter().map(|disk| disk.name.to_string()).collect())
     }
 
+    /// The directories in which this host keeps the files that a job has replaced.
+    pub(super) async fn replaced_here(
+        &self,
+        vm: VmId,
+        spec: &VmSpec,
+        job: OperationId,
+    ) -> Result<BTreeSet<PathBuf>, DisksError> {
+        let (pools, tag) = (self.directories(spec), points::tag(job));
+        let kept = pools.into_iter().map(move |pool| replaced::directory(&pool, vm, &tag));
+        Ok(on_disk(move || Ok(kept.filter(|kept| kept.is_dir()).collect())).await?)
+    }
+
+    /// Prepares the files that the job `undone` has replaced.
+    pub async fn stage_undo(&self, vm: VmId, job: OperationId, undone: OperationId) -> Result<(), DisksError> {
+        let _turn = self.provisioner.turns.take(vm).await;
+        let (spec, here) = self.cache().read(|view| (spec_of(view, vm), view.host_name(self.host)));
+        let spec = spec?;
+        Place::of(&self.provisioner, vm, &spec).await?;
+        let (kept, tag) = (self.replaced_here(vm, &spec, undone).await?, points::tag(job));
+        if kept.is_empty() {
+            let disk = own_disks(&spec)
+                .next()
+                .map(|disk| disk.name.to_string())
+                .unwrap_or_default();
+            return Err(DisksError::NoLayer { here, disk });
+        }
+        Ok(on_disk(move || kept.iter().try_for_each(|kept| replaced::stage(kept, &tag))).await?)
+    }
+
     /// Gives the files of a committed replacement their names, if the VM has one and is placed here.
     pub async fn finish_replacement(&self, vm: VmId) -> Result<(), DisksError> {
         let _turn = self.provisioner.turns.take(vm).await;
@@ -194,23 +230,16 @@ impl Disks {
         let volumes: Vec<PathBuf> = own_disks(&spec)
             .map(|disk| place.volume(disk))
             .collect::<Result<_, _>>()?;
-        let (directories, ending) = (self.directories(&spec), format!("{NEXT}{}", points::tag(job)));
+        let (pools, tag) = (BTreeSet::from_iter(self.directories(&spec)), points::tag(job));
         on_disk(move || {
-            for (next, _) in directories
-                .iter()
-                .map(|pool| staged_in(pool))
-                .collect::<io::Result<Vec<_>>>()?
-                .concat()
-            {
-                let Some(name) = next.to_str().and_then(|next| next.strip_suffix(&ending)).map(Path::new) else {
-                    continue;
-                };
-                if next.is_dir() && name.exists() {
-                    fs::remove_dir_all(name)?;
-                }
-                // Several disks in one pool list it several times.
-                if next.exists() {
-                    layers::rename(&next, name)?;
+            for pool in pools {
+                for (next, _) in staged_in(&pool)? {
+                    if let Some(name) = next
+                        .to_str()
+                        .and_then(|next| next.strip_suffix(&format!("{NEXT}{tag}")))
+                    {
+                        replaced::replace(&next, Path::new(name), &replaced::directory(&pool, vm, &tag))?;
+                    }
                 }
             }
             volumes
@@ -230,7 +259,7 @@ impl Disks {
         vm.points.as_ref()?.value.replacing
     }
 
-    /// Removes the files of jobs that have ended without a commit.
+    /// Removes the files of jobs that have ended without a commit, and replaced files that are no longer kept.
     pub async fn sweep(&self) {
         for (_, place) in self.provisioner.pools().places() {
             let swept = async {
@@ -270,15 +299,35 @@ fn needed_tags(view: &ClusterView) -> BTreeSet<String> {
         .filter(|job| !job.value.is_ended())
         .map(|job| job.value.id);
     let committed = view.vms.values().filter_map(|vm| vm.points.as_ref()?.value.replacing);
-    open.chain(committed).map(points::tag).collect()
+    open.chain(committed)
+        .chain(kept_replacements(view))
+        .map(points::tag)
+        .collect()
 }
 
-/// The prepared files in a pool, with their tags.
+/// The jobs whose replaced files are kept.
+pub(super) fn kept_replacements(view: &ClusterView) -> BTreeSet<OperationId> {
+    let kept = view
+        .vms
+        .values()
+        .filter_map(|vm| vm.points.as_ref()?.value.replaced.as_ref());
+    kept.map(|replaced| replaced.job).collect()
+}
+
+/// The prepared and the replaced files in a pool, with the tags of their jobs.
 fn staged_in(pool: &Path) -> io::Result<Vec<(PathBuf, String)>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(pool)? {
         let path = entry?.path();
-        found.extend(layers::tag_in(&path, NEXT).map(|tag| (path.clone(), tag.to_owned())));
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        // A prepared file may have layers.
+        let tag = [NEXT, REPLACED]
+            .iter()
+            .find_map(|kind| name.split_once(kind)?.1.split('.').next());
+        found.extend(
+            tag.filter(|tag| layers::is_tag(tag))
+                .map(|tag| (path.clone(), tag.to_owned())),
+        );
     }
     Ok(found)
 }

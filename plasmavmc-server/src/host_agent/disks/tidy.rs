@@ -20,6 +20,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use uuid::Uuid;
 
 use super::seal::seal_one;
+use super::stage::kept_replacements;
 use super::{Disks, DisksError, Place, own_disks, spec_of, tag_of};
 use crate::chain::chain;
 use crate::host_agent::turns::Turn;
@@ -53,6 +54,7 @@ impl Disks {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // One VM whose agent or pool hangs must not hold up the others.
         let (mut tasks, mut busy) = (JoinSet::new(), BTreeSet::new());
+        let mut kept_at_sweep = BTreeSet::new();
         loop {
             ticks.tick().await;
             while let Some(ended) = tasks.try_join_next() {
@@ -68,7 +70,9 @@ impl Disks {
             {
                 tasks.spawn(task::boxed(self.clone().finish(vm)));
             }
-            if swept.is_none_or(|at| at.elapsed() > SWEEP_EVERY) && busy.insert(None) {
+            let kept = self.cache().read(kept_replacements);
+            if (swept.is_none_or(|at| at.elapsed() > SWEEP_EVERY) || kept != kept_at_sweep) && busy.insert(None) {
+                kept_at_sweep = kept;
                 let disks = self.clone();
                 swept = Some(Instant::now());
                 tasks.spawn(task::boxed(async move {
@@ -240,21 +244,24 @@ impl Tidying<'_> {
 
     /// The next step, if the pool has room for it.
     async fn next(&self, disk: &Disk, files: &[Layer]) -> Result<Option<Tidy>, DisksError> {
-        let files = files.to_vec();
-        let (layers, free_bytes) = on_disk(move || {
-            let layer = |file: &Layer| {
-                let (tag, used_bytes) = (tag_of(file).to_owned(), file.path.metadata()?.blocks() * 512);
-                Ok(points::Layer { tag, used_bytes })
-            };
+        let (files, mut kept) = (
+            files.to_vec(),
+            self.disks.cache().read(|view| points::kept_tags(view, self.vm)),
+        );
+        let (layers, step, free_bytes) = on_disk(move || {
+            let mut layers = Vec::new();
+            for file in &files {
+                let (tag, metadata) = (tag_of(file).to_owned(), file.path.metadata()?);
+                // Replaced disks have it, too.
+                kept.extend((metadata.nlink() > 1).then(|| tag.clone()));
+                let used_bytes = metadata.blocks() * 512;
+                layers.push(points::Layer { tag, used_bytes });
+            }
             let free = files.first().map(|file| rustix::fs::statvfs(&file.path)).transpose()?;
-            let layers: Vec<points::Layer> = files.iter().map(layer).collect::<std::io::Result<_>>()?;
-            Ok((layers, free.map_or(0, |free| free.f_bavail * free.f_frsize)))
+            let step = points::tidy(&layers, &kept);
+            Ok((layers, step, free.map_or(0, |free| free.f_bavail * free.f_frsize)))
         })
         .await?;
-        let step = points::tidy(
-            &layers,
-            &self.disks.cache().read(|view| points::kept_tags(view, self.vm)),
-        );
         // Until a merge has ended, the data of the upper layer may be in the pool twice.
         let upper = match step {
             Some(Tidy::Merge(index)) => layers.get(index - 1),

@@ -49,6 +49,7 @@ pub fn of_vm() -> RestorePoints {
         sealing: None,
         replacing: Some(job),
         stopped_by: Some(job),
+        replaced: None,
     }
 }
 

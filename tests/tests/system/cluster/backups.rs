@@ -49,7 +49,11 @@ fn a_backup_reads_what_has_changed_and_brings_back_everything() {
         [[ $(plasmavmc backup open web --backup ${first:0:8}) == $opened && $(plasmavmc backup status) != *$opened* ]]
         plasmavmc vm delete $opened --force
         put web three 50; plasmavmc vm snapshot create web lost; plasmavmc backup restore web
-        has web '' 50; has web '' 40; has web two; has web stays 20; says 'no snapshot' plasmavmc vm snapshot list web
+        has web '' 50; has web '' 40; has web two; has web stays 20; [[ $(plasmavmc vm snapshot list web) != *lost* ]]
+        plasmavmc vm snapshot revert web undo; has web three 50; says lost plasmavmc vm snapshot list web
+        plasmavmc vm snapshot delete web undo; soon bash -c "! ls -A $POOL | grep -q replaced"
+        plasmavmc vm update web --set name=old; refuses 'now called old' plasmavmc backup restore web --yes
+        plasmavmc vm update old --set name=web
         id=$(plasmavmc vm get web | grep '^id'); plasmavmc vm delete web --force
         plasmavmc backup restore web --start; has web two; [[ $(plasmavmc vm get web | grep '^id') == "$id" ]]
 
@@ -102,6 +106,24 @@ mod slow {
         cp $POOL/uefi-vars.* vars; plasmavmc backup create modern; truncate -s 0 $POOL/uefi-vars.*
         plasmavmc backup restore modern; cmp vars $POOL/uefi-vars.*"#,
         );
+    }
+
+    #[test]
+    fn one_command_restores_the_vm_of_a_dead_host_that_had_the_only_file_of_its_image() {
+        with(HostedCluster::build(3), async |cluster| {
+            let prepare = format!(
+                "plasmavmc backup target add nas $LAB/nas; echo base >base.raw; truncate -s 8M base.raw; plasmavmc image import base.raw
+                 plasmavmc vm create web --prefer-host {} --memory 64M --vcpus 1 --agent none --copies 1 --disk image=base,size=8M
+                 plasmavmc backup create web; refuses 'is online' plasmavmc backup restore web --host-is-dead",
+                cluster.name(2)
+            );
+            script(cluster, 2, &prepare).await?;
+            cluster.lab()[2].power_cut()?;
+            let restore = "soon refuses host-is-dead plasmavmc --timeout 5s backup restore web
+                 plasmavmc backup restore web --host-is-dead; plasmavmc vm export web out; says base head -c4 out/*.raw
+                 plasmavmc vm start web";
+            script(cluster, 0, restore).await.map(drop)
+        });
     }
 
     #[test]

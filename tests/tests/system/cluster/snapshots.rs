@@ -113,6 +113,7 @@ mod slow {
 
             says 'stays off' plasmavmc vm snapshot revert web one; plasmavmc vm start web
             has web one; has web '' 9; has web '' 70; layers data 1
+            plasmavmc vm snapshot revert web undo; has web three; has web grown 70; plasmavmc vm snapshot revert web undo; has web one
             [[ $(plasmavmc vm snapshot list web) != *four* ]]
 
             # A disk with layers is unplugged. Without an agent, the snapshot says so.

@@ -135,10 +135,10 @@ function List({ vm, backups }: { vm: Vm; backups?: VmBackup[] }) {
 
 function restoreInPlace(vm: Vm, backup: VmBackup) {
   const consequence =
-    `What it has written since ${time(backup.createdAtMs)} is lost for good, and so are all its snapshots. ` +
+    `What it has written since ${time(backup.createdAtMs)} and its snapshots are replaced. For a day, the snapshot “undo” brings them back. ` +
     'If it runs, it is powered off and started again once the whole backup is read.';
   confirm(`Restore ${vm.name} from backup ${shortId(backup)}?`, consequence, 'Restore', () =>
-    api.backups.restoreBackup({ id: backup.id, target: backup.target }),
+    api.backups.restoreBackup({ id: backup.id, target: backup.target, replaces: vm.id }),
   );
 }
 
@@ -156,7 +156,6 @@ function boot(backup: VmBackup) {
 function RestoreAsNew({ backup }: { backup: VmBackup }) {
   const form = useForm({ name: '', start: '' });
   async function send({ name, start }: typeof form.values) {
-    // Without a name, the server would replace the disks of the VM that exists.
     Mistakes.check({ name: wrongName(name) });
     await api.backups.restoreBackup({ id: backup.id, target: backup.target, newName: name, start: !!start });
     // The new VM has no page until the backup is read. The first screen shows the progress.

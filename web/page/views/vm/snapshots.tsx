@@ -64,8 +64,9 @@ export function Snapshots({ vm }: { vm: Vm }) {
 function revert(vm: Vm, snapshot: Snapshot, all: Snapshot[]) {
   const later = all.slice(all.indexOf(snapshot) + 1).map(({ name }) => name);
   const consequence =
-    `What it has written since ${time(snapshot.createdAtMs)} is lost for good, and so are all later snapshots` +
-    `${later.length ? `: ${some(later)}` : ''}. If it runs, it is powered off and started again.`;
+    `What it has written since ${time(snapshot.createdAtMs)} is discarded, and so are all later snapshots` +
+    `${later.length ? `: ${some(later)}` : ''}. If it runs, it is powered off and started again. ` +
+    'For a day, the snapshot “undo” brings them back.';
   confirm(`Revert ${vm.name} to ${snapshot.name}?`, consequence, 'Revert', () =>
     api.snapshots.revertSnapshot({ id: vm.id, snapshot: snapshot.name }),
   );
