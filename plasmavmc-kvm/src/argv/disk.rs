@@ -15,6 +15,8 @@ use crate::refused::{FormatName, Reason, Refused};
 
 /// The number of drives that one SATA controller supports.
 const PORTS_PER_SATA: usize = 6;
+/// With the default, the first write to a cluster also writes a whole table of 64 KiB.
+const L2_ENTRY_BYTES: u64 = 4096;
 pub(super) const SCSI_ID: &str = "scsi";
 
 /// How an image is opened.
@@ -165,10 +167,20 @@ fn nodes_of_layer(disk: &Disk, layer: &Layer, is_sealed: bool, below: Option<&st
         read_only: is_sealed || disk.read_only,
         ..Access::of(disk)
     };
-    Ok([
-        Access::of(disk).file_node(&file, path, Medium::File),
-        format.format_node(&name, DiskFormat::Qcow2, &file, below),
-    ])
+    let qcow2 = format
+        .format_node(&name, DiskFormat::Qcow2, &file, below)
+        .with("l2-cache-entry-size", L2_ENTRY_BYTES)
+        .with_some("l2-cache-size", l2_cache_bytes(disk.size_mb));
+    Ok([Access::of(disk).file_node(&file, path, Medium::File), qcow2])
+}
+
+/// The cache that covers all tables of a layer, if QEMU's default does not. QEMU uses only what the guest's accesses need.
+fn l2_cache_bytes(size_mb: u64) -> Option<u64> {
+    const DEFAULT_BYTES: u64 = 32 << 20;
+    // Enough for 2 TiB.
+    const MAX_BYTES: u64 = 256 << 20;
+    let needed_bytes = ((size_mb << 20) / 8192).next_multiple_of(64 << 10);
+    (needed_bytes > DEFAULT_BYTES).then_some(needed_bytes.min(MAX_BYTES))
 }
 
 /// The nodes of a new layer, which gets its place on top of the others afterwards.

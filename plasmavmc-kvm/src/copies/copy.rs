@@ -30,6 +30,8 @@ const MOST_MARKED_BYTES: u64 = 1 << 30;
 pub(super) const STALLED: Duration = Duration::from_secs(30);
 /// Events tell when to look at the jobs. This is for their progress.
 const LOOK: Duration = Duration::from_millis(500);
+/// With a pre-shared key, GnuTLS would choose ChaCha20, which takes twice the processor time of AES.
+const CIPHERS: &str = "NORMAL:-CIPHER-ALL:+AES-128-GCM:+CHACHA20-POLY1305";
 /// What every storage program says first, before any encryption.
 const GREETING: &[u8; 8] = b"NBDMAGIC";
 
@@ -130,7 +132,7 @@ impl Copies {
 
     async fn try_attach(&self, replica: &Replica) -> Result<(), CopiesError> {
         replica.key.write(&self.directory, self.user)?;
-        let key = json!({ "qom-type": "tls-creds-psk", "id": replica.name.key_id(), "dir": ".", "endpoint": "client" });
+        let key = json!({ "qom-type": "tls-creds-psk", "id": replica.name.key_id(), "dir": ".", "endpoint": "client", "priority": CIPHERS });
         self.ask("object-add", key).await?;
         let nodes = self.nodes().await?;
         for disk in &self.disks {
