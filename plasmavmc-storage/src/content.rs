@@ -5,69 +5,23 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
-use std::process::Stdio;
-use std::time::Duration;
 
 use plasmavmc_kvm::argv::Placed;
 use plasmavmc_kvm::image::{QemuImg, VerifiedDisk};
 use plasmavmc_types::{Disk, DiskAio, DiskCache, DiskDiscard};
-use serde::Deserialize;
-use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
-use tokio::time::timeout;
 
-use crate::import::read_complaint;
+use crate::map::{self, Extent};
 use crate::replica::{self, ReplicaError, Served, StorageDaemon};
 
 /// Disks are read in blocks of this size, which begin at its multiples.
 pub const BLOCK_BYTES: u64 = 4 << 20;
 /// What a qcow2 image allocates at once.
 const CLUSTER_BYTES: usize = 64 * 1024;
-/// It reads the metadata of all layers.
-const MAP_WITHIN: Duration = Duration::from_secs(1800);
-
-/// One line of `qemu-img map`.
-#[derive(Debug, Deserialize)]
-struct Extent {
-    start: u64,
-    length: u64,
-    /// Which layer has it; 0 is the newest.
-    depth: usize,
-    zero: bool,
-}
 
 pub fn is_zero(data: &[u8]) -> bool {
     const ZEROS: [u8; 4096] = [0; 4096];
     data.chunks(ZEROS.len()).all(|part| *part == ZEROS[..part.len()])
-}
-
-/// The size of a disk, and the starts of its blocks that have data. With `newest`, of those that were written in so
-/// many of the newest layers.
-async fn map(qemu_img: &QemuImg, node: &str, newest: Option<usize>) -> io::Result<(u64, BTreeSet<u64>)> {
-    let mut command = Command::new(qemu_img.program());
-    command.args(["map", "--output=json", node]).kill_on_drop(true);
-    let mut child = command
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()?;
-    let mut lines = BufReader::new(child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?).lines();
-    let (mut end, mut blocks) = (0, BTreeSet::new());
-    while let Some(line) = lines.next_line().await? {
-        let extent: Extent = serde_json::from_str(line.trim_matches(['[', ']', ',']))?;
-        if extent.start != end {
-            return Err(io::Error::other("qemu-img has left out a part of the disk"));
-        }
-        end += extent.length;
-        if newest.map_or(!extent.zero, |newest| extent.depth < newest) {
-            blocks.extend((extent.start - extent.start % BLOCK_BYTES..end).step_by(BLOCK_BYTES as usize));
-        }
-    }
-    let complaint = read_complaint(child.stderr.take()).await?;
-    match child.wait().await?.success() {
-        true => Ok((end, blocks)),
-        false => Err(io::Error::other(complaint)),
-    }
 }
 
 /// The programs that read and write disks.
@@ -95,6 +49,7 @@ pub struct Writer {
 }
 
 impl Programs {
+    /// Also returns the starts of the blocks that have data; with `newest`, of those that so many of the newest layers have.
     async fn open(
         &self,
         disk: &Disk,
@@ -104,8 +59,8 @@ impl Programs {
         let field = format!("disks[{}]", disk.name);
         let path = placed.resolve(&field, &disk.location)?.0.to_owned();
         let name = VerifiedDisk::check(disk, placed).await?.qemu_img_name()?;
-        let mapped = timeout(MAP_WITHIN, map(&self.qemu_img, &name, newest)).await;
-        let mapped = mapped.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        let passes = |extent: &Extent| newest.map_or(!extent.zero, |newest| extent.depth < newest);
+        let mapped = map::blocks(Command::new(self.qemu_img.program()), &name, BLOCK_BYTES, passes).await;
         let (size_bytes, blocks) = mapped.map_err(ReplicaError::io("read", &path))?;
         let served = self.daemon.serve(disk, placed, !disk.read_only).await?;
         match served.content.size_bytes == size_bytes {

@@ -17,5 +17,6 @@ mod confined;
 pub mod content;
 pub mod fetch;
 pub mod import;
+mod map;
 mod nbd;
 pub mod replica;

@@ -4,18 +4,18 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::ops::Range;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use plasmavmc_types::{Disk, ShortName};
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
 use super::replica::{Replica, ReplicaName, bitmap_of};
 use super::{COMMAND, Copies, CopiesError, unless_refused};
 use crate::argv::{key, top_node};
-use crate::channel::{SocketError, socket};
 use crate::file;
 use crate::qmp::{Event, Events};
 
@@ -333,9 +333,9 @@ impl Copies {
         Ok(())
     }
 
-    /// A connection to the content that is offered, which speaks the protocol of network block devices.
-    pub fn content(&self) -> Result<UnixStream, SocketError> {
-        socket::connect(&self.directory.join(file::CONTENT_SOCKET))
+    /// Where the content is offered, with the protocol of network block devices.
+    pub fn content(&self) -> PathBuf {
+        self.directory.join(file::CONTENT_SOCKET)
     }
 
     pub async fn withdraw_content(&self) -> Result<(), CopiesError> {

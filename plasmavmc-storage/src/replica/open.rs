@@ -30,7 +30,7 @@ use crate::import::read_complaint;
 use crate::nbd::Nbd;
 
 const PROGRAM: &str = "qemu-storage-daemon";
-const CONTENT: &str = "content";
+pub(super) const CONTENT: &str = "content";
 /// On a busy host.
 const START: Duration = Duration::from_secs(20);
 const TERMINATE: Duration = Duration::from_secs(2);
@@ -93,6 +93,10 @@ pub struct Served {
 }
 
 impl Served {
+    pub(super) fn socket(&self) -> PathBuf {
+        self.directory.path().join(CONTENT)
+    }
+
     pub async fn monitor(&self, disk: &Disk) -> Result<Qmp, ConnectError> {
         monitor(self.directory.path(), disk).await
     }

@@ -180,8 +180,7 @@ impl Fill {
         self.copies.offer_content().await?;
         let mut all = Vec::new();
         for disk in self.disks() {
-            let content = self.copies.content().map_err(io::Error::other)?;
-            all.push(digests(content, disk.as_str()).await?);
+            all.push(digests(&self.copies.content(), disk.as_str()).await?);
         }
         self.copies.withdraw_content().await?;
         Ok(all)

@@ -194,7 +194,7 @@ impl Scene {
         }
         self.copies.offer_content().await?;
         for disk in &self.disks {
-            let here = digests(self.copies.content()?, disk.name.as_str()).await?;
+            let here = digests(&self.copies.content(), disk.name.as_str()).await?;
             let there = self.daemon.digests(disk, &self.there).await?;
             let differences = here.differences(&there);
             for damaged in [3 << 20, 40 << 20, 41 << 20] {

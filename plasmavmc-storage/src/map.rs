@@ -1,0 +1,63 @@
+//! Asks `qemu-img` where a disk has data.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::process::Stdio;
+use std::time::Duration;
+
+use serde::Deserialize;
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::Command;
+use tokio::time::timeout;
+
+use crate::import::read_complaint;
+
+/// It reads the metadata of all layers.
+const MAP_TIMEOUT: Duration = Duration::from_secs(1800);
+
+/// One line of `qemu-img map`.
+#[derive(Debug, Deserialize)]
+pub struct Extent {
+    start: u64,
+    length: u64,
+    /// Which layer has it; 0 is the newest.
+    pub depth: usize,
+    pub zero: bool,
+}
+
+/// The size of a disk, and the starts of its blocks of `block_bytes` that overlap an extent which passes.
+pub async fn blocks(
+    mut qemu_img: Command,
+    name: &str,
+    block_bytes: u64,
+    passes: impl Fn(&Extent) -> bool,
+) -> io::Result<(u64, BTreeSet<u64>)> {
+    qemu_img
+        .args(["map", "--output=json", "--force-share", name])
+        .kill_on_drop(true);
+    let mut child = qemu_img
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()?;
+    let mut lines = BufReader::new(child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?).lines();
+    let mapped = async {
+        let (mut end, mut blocks) = (0, BTreeSet::new());
+        while let Some(line) = lines.next_line().await? {
+            let extent: Extent = serde_json::from_str(line.trim_matches(['[', ']', ',']))?;
+            if extent.start != end {
+                return Err(io::Error::other("qemu-img has left out a part of the disk"));
+            }
+            end += extent.length;
+            if passes(&extent) {
+                blocks.extend((extent.start - extent.start % block_bytes..end).step_by(block_bytes as usize));
+            }
+        }
+        let complaint = read_complaint(child.stderr.take()).await?;
+        match child.wait().await?.success() {
+            true => Ok((end, blocks)),
+            false => Err(io::Error::other(complaint)),
+        }
+    };
+    timeout(MAP_TIMEOUT, mapped).await?
+}
