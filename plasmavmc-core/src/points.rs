@@ -12,7 +12,7 @@
 //!
 //! Must never: give up the layer of a job that still runs; let a replica count as in sync with disks that were replaced.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_types::{
     CopyState, Disk, DiskFormat, DiskWork, HostId, Job, ObservedState, OperationId, OperationKind, PowerWanted,
@@ -22,6 +22,7 @@ use plasmavmc_types::{
 use crate::code::Code;
 use crate::copies::{Known, record};
 use crate::lifecycle::{Rejection, refusal, refuse_deleted};
+use crate::problem::{BySubject, LONG_MS, Problem};
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, Stored, VmView};
@@ -346,6 +347,70 @@ pub fn edit(view: &ClusterView, id: VmId, change: impl FnOnce(&mut RestorePoints
         .expect(Key::VmRecord(id), record.revision)
         .expect_seen(Key::Points(id), vm.points.as_ref());
     Some(write.put(Entry::Points(id, points)))
+}
+
+/// Stores what a host has found: whether it has the snapshots of these jobs, and why it cannot merge. `None`: nothing is new.
+pub fn report(
+    view: &ClusterView,
+    vm: VmId,
+    host: HostId,
+    has: &BTreeMap<OperationId, bool>,
+    merge_problem: Option<&str>,
+) -> Option<Transaction> {
+    let mut next = of(view, vm);
+    for snapshot in &mut next.snapshots {
+        match has.get(&snapshot.job) {
+            Some(true) => drop(snapshot.hosts.insert(host)),
+            Some(false) => drop(snapshot.hosts.remove(&host)),
+            None => {}
+        }
+    }
+    next.merge_problems.remove(&host);
+    next.merge_problems
+        .extend(merge_problem.map(|problem| (host, problem.to_owned())));
+    (next != of(view, vm)).then(|| edit(view, vm, |points| *points = next))?
+}
+
+/// What people have to know about snapshots, by subject.
+pub fn problems(view: &ClusterView) -> BySubject<Problem> {
+    let mut found = BySubject::new();
+    let mut add = |subject, text| {
+        drop(found.insert(
+            subject,
+            Problem {
+                text,
+                after_ms: LONG_MS,
+            },
+        ))
+    };
+    for record in view.vm_records().filter(|record| !record.is_deleted()) {
+        let (vm, name, points) = (record.id(), &record.spec().name, of(view, record.id()));
+        let has_disks = |host: HostId| {
+            view.vms.get(&vm).is_some_and(|vm| vm.concerns(host))
+                || Known::of(view, vm).is_some_and(|known| known.is_there(host))
+        };
+        let hosts: Vec<HostId> = view.hosts.keys().copied().filter(|host| has_disks(*host)).collect();
+        for (host, why) in points.merge_problems.iter().filter(|(host, _)| hosts.contains(host)) {
+            let text = format!(
+                "host {} cannot free the space of deleted snapshots of VM {name}: {why}",
+                view.host_name(*host)
+            );
+            add(format!("merge {vm} {host}"), text);
+        }
+        for snapshot in points.snapshots.iter().filter(|snapshot| !snapshot.hosts.is_empty()) {
+            let Some(lacking) = hosts.iter().find(|host| !snapshot.hosts.contains(host)) else {
+                continue;
+            };
+            let text = format!(
+                "snapshot {} of VM {name} is missing on host {}, and can be used only where 'plasmavmc vm snapshot list {name}' \
+                 shows it. Its last copy is kept, also on a drained host, until you delete the snapshot",
+                snapshot.name,
+                view.host_name(*lacking)
+            );
+            add(format!("snapshot {}", snapshot.job), text);
+        }
+    }
+    found
 }
 
 /// The replaced disks of a VM, if it has some and this is their name.

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 
-use plasmavmc_kvm::argv::Placed;
+use plasmavmc_kvm::argv::{Layer, Placed};
 use plasmavmc_kvm::image::{QemuImg, VerifiedDisk};
 use plasmavmc_types::{Disk, DiskAio, DiskCache, DiskDiscard};
 use tokio::process::Command;
@@ -79,6 +79,35 @@ impl Programs {
         };
         let (served, path, blocks) = self.open(&disk, placed, newest).await?;
         Ok(Reader { served, path, blocks })
+    }
+
+    /// By how much a sealed layer grows when the one above is merged into it: by the clusters that it does not have yet.
+    pub async fn merge_growth_bytes(
+        &self,
+        disk: &Disk,
+        placed: &Placed,
+        [upper, lower]: [&Layer; 2],
+    ) -> Result<u64, ReplicaError> {
+        let alone = &Disk {
+            backing: Vec::new(),
+            ..disk.clone()
+        };
+        let clusters = async |layer: &Layer| {
+            let placed = placed.with_files(&disk.location, &layer.path, std::slice::from_ref(layer));
+            let name = VerifiedDisk::check(alone, &placed).await?.qemu_img_name()?;
+            let mapped = map::blocks(
+                Command::new(self.qemu_img.program()),
+                &name,
+                CLUSTER_BYTES as u64,
+                |extent| !extent.zero,
+            );
+            mapped
+                .await
+                .map(|(_, clusters)| clusters)
+                .map_err(ReplicaError::io("read", &layer.path))
+        };
+        let (upper, lower) = (clusters(upper).await?, clusters(lower).await?);
+        Ok((upper.difference(&lower).count() * CLUSTER_BYTES) as u64)
     }
 
     /// Creates the file of a disk, which has only zeros once it is finished, apart from what is written.

@@ -1,10 +1,10 @@
 //! The earlier states that a VM can go back to: its snapshots, and its backups.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{OperationId, ShortName, Volume};
+use crate::{HostId, OperationId, ShortName, Volume};
 
 /// What is stored about the snapshots and backups of one VM.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -23,6 +23,9 @@ pub struct RestorePoints {
     /// What the last restore or revert has replaced. It is kept for a day.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replaced: Option<ReplacedDisks>,
+    /// Why hosts cannot merge the layers that nobody keeps.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub merge_problems: BTreeMap<HostId, String>,
 }
 
 /// The disks of a VM as they were before a restore or a revert. Users see them as a snapshot.
@@ -53,6 +56,9 @@ pub struct Snapshot {
     pub volumes: Vec<Volume>,
     /// Whether the replicas were sealed at the same moment.
     pub on_replicas: bool,
+    /// The hosts that have reported its layers. It counts only for those that still have the disks.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub hosts: BTreeSet<HostId>,
 }
 
 /// In which state the file systems of a guest were when its disks were sealed.

@@ -144,7 +144,7 @@ fn give_up(facts: &Facts<'_>) -> Option<Transaction> {
     let surplus = copies.copies.iter().filter(|(host, copy)| {
         let is_replaced = staying(facts).filter(|other| other != *host).count() >= known.wanted();
         let can_go = counts(copy) && **host != known.owner() && is_replaced;
-        can_go && known.there_except(**host).count() >= known.wanted()
+        can_go && known.there_except(**host).count() >= known.wanted() && !has_last_snapshot(known, **host)
     });
     let (host, copy) = surplus.max_by_key(|(host, _)| {
         (
@@ -162,6 +162,15 @@ fn give_up(facts: &Facts<'_>) -> Option<Transaction> {
     given_up.drop = true;
     next.copies.insert(*host, given_up);
     Some(known.expect_sessions(known.commit(next), known.there_except(*host)))
+}
+
+/// Whether a snapshot would be lost with the copy of this host. One that was taken while a replica was out never reaches it.
+fn has_last_snapshot(known: &Known<'_>, host: HostId) -> bool {
+    let points = known.view.vms.get(&known.vm).and_then(|vm| vm.points.as_ref());
+    let mut snapshots = points.iter().flat_map(|points| &points.value.snapshots);
+    snapshots.any(|snapshot| {
+        snapshot.hosts.contains(&host) && !known.there_except(host).any(|other| snapshot.hosts.contains(&other))
+    })
 }
 
 /// Moves the running VM to another host that has everything. `None`: it does not run, moves already, or the host's copy

@@ -45,6 +45,7 @@ fn snapshot(number: u32, on_replicas: bool) -> Snapshot {
         consistency: Consistency::Crash,
         volumes: Vec::new(),
         on_replicas,
+        hosts: BTreeSet::new(),
     }
 }
 

@@ -99,11 +99,9 @@ fn of_view(view: &ClusterView, heard: &Heard) -> ClusterStatus {
         warnings.extend(facts.map(|warning| format!("host {name}: {warning}")));
     }
     warnings.extend(mixed_versions(view));
-    warnings.extend(
-        backups::problems(view, crate::clock::wall_ms())
-            .into_values()
-            .map(|problem| problem.text),
-    );
+    let problems = backups::problems(view, crate::clock::wall_ms()).into_values();
+    let problems = problems.chain(plasmavmc_core::points::problems(view).into_values());
+    warnings.extend(problems.map(|problem| problem.text));
     let vms: Vec<_> = view.vms.iter().filter(|(_, vm)| vm.record.is_some()).collect();
     let shown = vms.iter().map(|(id, _)| visible::vm(view, heard, **id).state);
     ClusterStatus {

@@ -39,6 +39,7 @@ pub async fn take(job: &Running, vm: VmId, name: &ShortName, description: &str) 
             .filter_map(|sealed| sealed.disk.own_volume())
             .collect(),
         on_replicas: sealed.on_replicas,
+        hosts: [job.backend().host].into(),
     };
     let add = |view: &ClusterView| {
         // A migration that has begun since may not have taken the new layers along.
@@ -88,6 +89,7 @@ fn as_snapshot(replaced: &ReplacedDisks) -> Option<Snapshot> {
         consistency: Consistency::Crash,
         volumes: Vec::new(),
         on_replicas: false,
+        hosts: [].into(),
     })
 }
 

@@ -14,7 +14,7 @@ use plasmavmc_kvm::argv::Layer;
 use plasmavmc_kvm::image::layers;
 use plasmavmc_kvm::layers::{Chain, on_disk};
 use plasmavmc_kvm::machine::Machine;
-use plasmavmc_types::{Disk, DiskFormat, DiskWork, OperationId, VmId};
+use plasmavmc_types::{Disk, DiskFormat, DiskWork, OperationId, Snapshot, VmId};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use uuid::Uuid;
@@ -113,16 +113,34 @@ impl Disks {
                 if looks.contains_key(&vm) {
                     continue;
                 }
-                let pause = match self.tidy(vm, seen.0).await {
-                    Ok(true) => LOOK_EVERY,
-                    Ok(false) | Err(DisksError::Unsteady) => RETRY_AFTER,
-                    Err(error) => {
-                        tracing::warn!(%vm, error = %chain(&error), "the layers of its disks are not merged yet");
-                        LOOK_EVERY
-                    }
+                let (mut pause, problem) = match &self.tidy(vm, seen.0).await {
+                    Ok(true) => (LOOK_EVERY, None),
+                    Ok(false) | Err(DisksError::Unsteady) => (RETRY_AFTER, None),
+                    Err(error) => (LOOK_EVERY, Some(chain(error))),
                 };
+                if let Err(error) = self.report(vm, problem).await {
+                    tracing::debug!(%vm, error = %chain(&error), "the state of its layers is reported later");
+                    pause = RETRY_AFTER;
+                }
                 looks.insert(vm, (seen, Instant::now() + pause));
             }
+        }
+    }
+
+    /// Stores which snapshots of a VM this host has, and why it cannot merge their layers.
+    async fn report(&self, vm: VmId, merge_problem: Option<String>) -> Result<(), DisksError> {
+        let looked_for = self.cache().read(|view| points::of(view, vm).snapshots);
+        let found = if looked_for.is_empty() {
+            Vec::new()
+        } else {
+            self.snapshots(vm).await?
+        };
+        let has = |snapshot: &Snapshot| (snapshot.job, found.iter().any(|name| name == snapshot.name.as_str()));
+        let has: BTreeMap<OperationId, bool> = looked_for.iter().map(has).collect();
+        let report = |view: &ClusterView| points::report(view, vm, self.host, &has, merge_problem.as_deref());
+        match self.cache().read(report) {
+            Some(_) => self.change(|view| Ok(report(view))).await,
+            None => Ok(()),
         }
     }
 
@@ -160,6 +178,7 @@ impl Disks {
             .map_or(spec, |machine| machine.state().borrow().spec.as_ref().clone());
         let work = Tidying {
             disks: self,
+            place: &place,
             vm,
             role,
             turn,
@@ -223,6 +242,7 @@ impl Disks {
 
 struct Tidying<'a> {
     disks: &'a Disks,
+    place: &'a Place,
     vm: VmId,
     role: Role,
     turn: Turn,
@@ -244,40 +264,43 @@ impl Tidying<'_> {
 
     /// The next step, if the pool has room for it.
     async fn next(&self, disk: &Disk, files: &[Layer]) -> Result<Option<Tidy>, DisksError> {
-        let (files, mut kept) = (
+        let (all, mut kept) = (
             files.to_vec(),
             self.disks.cache().read(|view| points::kept_tags(view, self.vm)),
         );
         let (layers, step, free_bytes) = on_disk(move || {
             let mut layers = Vec::new();
-            for file in &files {
+            for file in &all {
                 let (tag, metadata) = (tag_of(file).to_owned(), file.path.metadata()?);
                 // Replaced disks have it, too.
                 kept.extend((metadata.nlink() > 1).then(|| tag.clone()));
                 let used_bytes = metadata.blocks() * 512;
                 layers.push(points::Layer { tag, used_bytes });
             }
-            let free = files.first().map(|file| rustix::fs::statvfs(&file.path)).transpose()?;
+            let free = all.first().map(|file| rustix::fs::statvfs(&file.path)).transpose()?;
             let step = points::tidy(&layers, &kept);
             Ok((layers, step, free.map_or(0, |free| free.f_bavail * free.f_frsize)))
         })
         .await?;
-        // Until a merge has ended, the data of the upper layer may be in the pool twice.
-        let upper = match step {
-            Some(Tidy::Merge(index)) => layers.get(index - 1),
-            Some(Tidy::Seal) | None => layers.first(),
+        let (Some(step), Some(volume)) = (step, disk.own_volume()) else {
+            return Ok(None);
         };
-        let needed_bytes = upper.map_or(0, |upper| upper.used_bytes);
-        match disk
-            .own_volume()
-            .filter(|_| step.is_some() && free_bytes < needed_bytes + needed_bytes / 4)
-        {
-            Some(volume) => Err(DisksError::NoRoom(
-                volume.pool,
-                "has too little space for it".to_owned(),
-            )),
-            None => Ok(step),
+        // Until a merge has ended, what the lower layer lacks is in the pool twice.
+        let upper = if let Tidy::Merge(index) = step { index - 1 } else { 0 };
+        let fits = |bytes: u64| bytes + bytes / 4 <= free_bytes;
+        let mut needed_bytes = layers.get(upper).map_or(0, |upper| upper.used_bytes);
+        if let Some([upper, lower]) = files.get(upper..upper + 2).filter(|_| !fits(needed_bytes)) {
+            let programs = self.disks.programs();
+            needed_bytes = programs.merge_growth_bytes(disk, &self.place.0, [upper, lower]).await?;
         }
+        if fits(needed_bytes) {
+            return Ok(Some(step));
+        }
+        let needed_mb = (needed_bytes + needed_bytes / 4) >> 20;
+        Err(DisksError::NoRoom(
+            volume.pool,
+            format!("needs {needed_mb} MiB of free space for that"),
+        ))
     }
 
     async fn shorten(&self, chain: &Chain) -> Result<bool, DisksError> {

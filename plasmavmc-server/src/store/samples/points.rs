@@ -22,6 +22,7 @@ pub fn of_vm() -> RestorePoints {
             volume: name("root"),
         }],
         on_replicas: true,
+        hosts: [].into(),
     };
     let (id, created_at_ms) = ("ab".to_owned(), 2);
     let state = BackupState {
@@ -50,6 +51,7 @@ pub fn of_vm() -> RestorePoints {
         replacing: Some(job),
         stopped_by: Some(job),
         replaced: None,
+        merge_problems: [].into(),
     }
 }
 

@@ -145,6 +145,42 @@ mod slow {
     }
 
     #[test]
+    fn a_snapshot_that_the_replica_lacks_is_reported_and_survives_a_drain() {
+        with(HostedCluster::build(3), async |cluster| {
+            let steps = r#"
+            plasmavmc vm create db --vcpus 1 --memory 64M --agent none --copies 2 --disk pool=default,size=8M
+            protected() { soon says '^data +protected' plasmavmc vm get db; }
+            protected; home=$(plasmavmc vm get db | awk '$1 == "host" {print $2}')
+            plasmavmc vm stop db --force; plasmavmc vm snapshot create db one; plasmavmc vm start db; protected
+            soon says 'snapshot one of VM db is missing' plasmavmc cluster status
+            plasmavmc host drain $home; soon says '^data +protected.*(h.*){3}' plasmavmc vm get db
+            plasmavmc vm migrate db $(printf '%s\n' h1 h2 h3 | grep -v $home | grep -v $(plasmavmc vm get db | awk '$1 == "host" {print $2}'))
+            says "one .* $home" plasmavmc vm snapshot list db
+            plasmavmc vm snapshot delete db one; soon bash -c "! plasmavmc vm get db | grep '^data' | grep -q $home""#;
+            script(cluster, 0, steps).await.map(drop)
+        });
+    }
+
+    #[test]
+    fn a_deleted_snapshot_frees_space_in_a_nearly_full_pool_or_the_status_says_why_not() {
+        with(HostedCluster::build(1), async |cluster| {
+            let steps = r#"
+            cp -a $POOL pool; mount -t tmpfs -o size=800M pool $POOL; cp -a pool/. $POOL
+            plasmavmc vm create db --vcpus 1 --memory 64M --agent none --copies 1 --disk pool=default,size=1G,cache=writeback
+            plasmavmc vm stop db --force
+            write() { qemu-io -c "write -q $1 $2" $(ls $POOL/db-* | grep -v layer); }
+            write 0 280M; plasmavmc vm snapshot create db old; write 0 280M; plasmavmc vm snapshot create db new
+            plasmavmc vm snapshot delete db old; soon layers db 1
+            # The same directly below the file that the guest writes.
+            soon write 0 280M; plasmavmc vm start db; plasmavmc vm snapshot delete db new
+            soon bash -c "(( \$(du -sm $POOL | cut -f1) < 300 ))"; plasmavmc vm stop db --force; plasmavmc vm snapshot create db new
+            soon write 400M 280M; plasmavmc vm snapshot create db newest; plasmavmc vm snapshot delete db new
+            soon says 'cannot free the space of deleted snapshots of VM db: pool default needs 350 MiB' plasmavmc cluster status"#;
+            script(cluster, 0, &format!("{PUT}{steps}")).await.map(drop)
+        });
+    }
+
+    #[test]
     fn a_vm_in_a_shared_pool_migrates_with_its_layers() {
         with(
             HostedCluster::build_with_pool(3, plasmavmc_tests::hosts::DiskPlan::Directory),
