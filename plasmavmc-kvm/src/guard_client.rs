@@ -255,6 +255,16 @@ impl Lifeline {
         self.send(Signal::TERM)
     }
 
+    /// The same with SIGSTOP.
+    pub fn stop(&self) -> std::io::Result<()> {
+        self.send(Signal::STOP)
+    }
+
+    /// The same with SIGCONT. Never for a QEMU: only the guard thaws those.
+    pub fn resume(&self) -> std::io::Result<()> {
+        self.send(Signal::CONT)
+    }
+
     fn send(&self, signal: Signal) -> std::io::Result<()> {
         match pidfd_send_signal(&self.0, signal) {
             Ok(()) | Err(Errno::SRCH) => Ok(()),

@@ -183,7 +183,7 @@ pub struct PolicyArgs {
     /// Whether it starts on another host when its own is lost (new VMs: auto)
     #[arg(long, value_enum, num_args = 0..=1, default_missing_value = "on")]
     pub ha: Option<HaWord>,
-    /// With 2, another host has a replica of the disks with every write, and takes over if this VM's host dies (new VMs:
+    /// With 2, another host has a replica of the disks with every flushed write, and takes over if this VM's host dies (new VMs:
     /// 2 if the cluster has the hosts and the room)
     #[arg(long, value_name = "N", value_parser = whole_number(1..=2, 2))]
     pub copies: Option<u32>,

@@ -14,6 +14,7 @@
 
 mod compare;
 mod open;
+mod stall;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -28,6 +29,7 @@ use tokio::task::spawn_blocking;
 
 pub use compare::{Digests, digests};
 pub use open::{Opened, Opening, Served, StorageDaemon, close, monitor, opened};
+pub use stall::StallWatch;
 
 /// How many files may be put aside for one disk.
 const MAX_ASIDE: u32 = 1000;

@@ -22,9 +22,10 @@ use tempfile::TempDir;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpSocket, TcpStream, UnixStream};
 use tokio::process::Child;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::ReplicaError;
+use super::stall::is_busy;
 use crate::confined::confined;
 use crate::import::read_complaint;
 use crate::nbd::Nbd;
@@ -33,7 +34,11 @@ const PROGRAM: &str = "qemu-storage-daemon";
 pub(super) const CONTENT: &str = "content";
 /// On a busy host.
 const START: Duration = Duration::from_secs(20);
+/// How long a program that was asked to end may be idle.
 const TERMINATE: Duration = Duration::from_secs(2);
+/// How long it may wait for its disk.
+const FLUSH: Duration = Duration::from_secs(120);
+const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// The kernel ends a process at once, unless its storage hangs.
 const KILL: Duration = Duration::from_secs(30);
 /// One for QEMU, and one for each look whether the program answers. Strangers count too, before they have shown a key: a
@@ -282,7 +287,8 @@ pub async fn close(path: &Path) -> Result<(), ReplicaError> {
         let failed = |source| ReplicaError::io("end the program that has open", path)(source);
         // It writes what it has cached first, so that not even writes without a flush are lost.
         lifeline.terminate().map_err(failed)?;
-        if timeout(TERMINATE, lifeline.ended()).await.is_ok() {
+        lifeline.resume().map_err(failed)?;
+        if ends_by_itself(pid, &lifeline).await {
             continue;
         }
         lifeline.kill().map_err(failed)?;
@@ -297,12 +303,27 @@ pub async fn close(path: &Path) -> Result<(), ReplicaError> {
     Ok(())
 }
 
+/// Waits as long as the program works on its end: its tables may be in its memory only.
+async fn ends_by_itself(pid: i32, lifeline: &Lifeline) -> bool {
+    let began = Instant::now();
+    let mut busy_at = began;
+    while busy_at.elapsed() < TERMINATE && began.elapsed() < FLUSH {
+        if timeout(LOOK_EVERY, lifeline.ended()).await.is_ok() {
+            return true;
+        }
+        if is_busy(pid) {
+            busy_at = Instant::now();
+        }
+    }
+    false
+}
+
 /// All replicas that are open on this host.
 pub fn opened() -> io::Result<Vec<Opened>> {
     Ok(processes()?.into_iter().map(|(opened, _)| opened).collect())
 }
 
-fn processes() -> io::Result<Vec<(Opened, Lifeline)>> {
+pub(super) fn processes() -> io::Result<Vec<(Opened, Lifeline)>> {
     let entries = std::fs::read_dir("/proc")?.flatten();
     let pids = entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
     let mut found = Vec::new();

@@ -153,7 +153,7 @@ fn play(checkout: &Checkout, servers: &mut Servers, interrupt: &Interrupt) -> Re
     let cut = host_dies(servers, interrupt, &vm)?;
     let found = cli.in_guest(VM, READ)?;
     ensure!(found == written, "the disk has {found}, and had {written}");
-    tell(cut, "it has read its disk: 0 bytes lost");
+    tell(cut, "it has read its disk: no flushed write is lost");
 
     println!("\n4. {} has power again.\n", vm.host);
     let started = servers.power_on(&vm.host)?;

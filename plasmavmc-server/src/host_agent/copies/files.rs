@@ -11,18 +11,21 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use plasmavmc_core::copies::Known;
+use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::{points, room};
 use plasmavmc_kvm::argv::Placed;
 use plasmavmc_kvm::copies::ReplicaName;
 use plasmavmc_kvm::image::layers;
 use plasmavmc_proto::node::OpenReplicaResponse;
-use plasmavmc_storage::replica::{self, Opening, StorageDaemon};
+use plasmavmc_storage::replica::{self, Opening, StallWatch, StorageDaemon};
 use plasmavmc_types::{CopiesEpoch, HostId, PoolName, VmId, VmSpec, Volume};
 use serde::{Deserialize, Serialize};
+use tokio::time::{MissedTickBehavior, interval};
 
 use super::{KeeperError, Open, Parts, on_disk};
 use crate::host_agent::disks::ship;
@@ -340,6 +343,37 @@ pub(super) async fn exports(parts: &Parts) -> Result<Vec<(VmId, CopiesEpoch, Pat
         Some((vm, CopiesEpoch::from_raw(number), opened.path))
     });
     Ok(ours.collect())
+}
+
+/// Runs until it is dropped. See [`StallWatch`].
+pub(super) async fn watch_for_stalls(parts: Arc<Parts>) {
+    let (mut watch, mut ticks) = (StallWatch::default(), interval(Duration::from_secs(1)));
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let has_replica = |view: &ClusterView| {
+        let mut all = view.vms.keys().filter_map(|vm| Known::of(view, *vm));
+        all.any(|known| known.owner() != parts.host && known.copy(parts.host).is_some())
+    };
+    loop {
+        ticks.tick().await;
+        if !parts.cache.read(has_replica) {
+            continue;
+        }
+        let parts = Arc::clone(&parts);
+        let looked = on_disk(move || {
+            let is_ours = |file: &Path| {
+                parts
+                    .provisioner
+                    .pools()
+                    .places()
+                    .any(|(_, place)| file.parent() == Some(&place.directory))
+            };
+            Ok(watch.look(is_ours).map(|()| watch)?)
+        });
+        watch = looked.await.unwrap_or_else(|error| {
+            tracing::warn!(%error, "a replica whose disk hangs is noticed later");
+            StallWatch::default()
+        });
+    }
 }
 
 /// Ends the programs of these VMs, and waits until nothing writes to their files any more.

@@ -201,6 +201,7 @@ impl Keepers {
         };
         let stamps = Arc::clone(&keepers.stamps);
         keepers.spawn(async move { stamps.keep_raising().await });
+        keepers.spawn(files::watch_for_stalls(Arc::clone(&keepers.parts)));
         keepers
     }
 

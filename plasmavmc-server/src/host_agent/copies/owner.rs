@@ -389,6 +389,9 @@ impl Running {
         if !self.departed.is_empty() {
             self.copies.forget(&self.departed).await?;
             self.departed.clear();
+            // While a replica is being filled, a write of the guest waits for it, and fails with it.
+            self.retry_at = Some(Instant::now());
+            self.shared.wake.notify_one();
         }
         Ok(())
     }
@@ -505,7 +508,7 @@ impl Running {
             self.detach(known).await?;
         }
         self.copies.go_on(&self.names()).await?;
-        self.retry_at = (!self.members.is_empty()).then(|| Instant::now() + RETRY_EVERY);
+        self.retry_at = (!self.members.is_empty() || self.joining.is_some()).then(|| Instant::now() + RETRY_EVERY);
         Ok(())
     }
 }
