@@ -54,11 +54,14 @@ const DISCARDS: &[(&str, DiskDiscard)] = &[("unmap", DiskDiscard::Unmap), ("igno
 #[derive(Debug, Clone, PartialEq)]
 pub struct DiskArg {
     disk: Disk,
+    /// Whether the user has said where it is.
+    is_placed: bool,
 }
 
 impl DiskArg {
     /// The disk that a guest boots from, made from an image of the cluster. Without a size, the image decides.
     pub fn root(image: String, size_mb: Option<u64>, pool: Option<String>) -> Self {
+        let is_placed = pool.is_some();
         let volume = Volume {
             pool: pool.unwrap_or_else(|| USUAL_POOL.to_owned()),
             volume: String::new(),
@@ -72,11 +75,12 @@ impl DiskArg {
             image,
             ..Disk::default()
         };
-        Self { disk }
+        Self { disk, is_placed }
     }
 
     /// A disk from a file. If it says no place, it is a volume of the usual pool.
     pub fn of(mut disk: Disk) -> Self {
+        let is_placed = disk.location.is_some();
         let volume = Volume {
             pool: USUAL_POOL.to_owned(),
             volume: String::new(),
@@ -84,7 +88,29 @@ impl DiskArg {
         disk.location.get_or_insert(DiskLocation {
             location: Some(disk_location::Location::Volume(volume)),
         });
-        Self { disk }
+        Self { disk, is_placed }
+    }
+
+    /// Unless the user has chosen a place, the disk goes to the pool of the first one that the VM writes. In another pool, it
+    /// could keep the VM from failing over.
+    #[must_use]
+    pub fn beside(mut self, others: &[Disk]) -> Self {
+        let pool = others.iter().filter(|disk| !disk.read_only).find_map(|disk| {
+            match disk.location.as_ref()?.location.as_ref()? {
+                disk_location::Location::Volume(volume) => Some(volume.pool.clone()),
+                disk_location::Location::Path(_) => None,
+            }
+        });
+        if let Some(pool) = pool.filter(|_| !self.is_placed) {
+            let volume = Volume {
+                pool,
+                volume: String::new(),
+            };
+            self.disk.location = Some(DiskLocation {
+                location: Some(disk_location::Location::Volume(volume)),
+            });
+        }
+        self
     }
 
     /// The disk with the name for this position in the VM's list. The volume of a disk that is added later has the
@@ -112,6 +138,7 @@ impl DiskArg {
 pub fn parse_disk(text: &str) -> Result<DiskArg, String> {
     let mut pairs = Pairs::parse(text, KEYS, &["readonly"])?;
     let has_volume = pairs.has("volume");
+    let is_placed = pairs.has("pool") || pairs.has("path");
     let location = location(&mut pairs)?;
     let size_mb = size(&mut pairs)?;
     let disk = Disk {
@@ -131,7 +158,7 @@ pub fn parse_disk(text: &str) -> Result<DiskArg, String> {
         iops: iops(&mut pairs)?,
         bandwidth_mb: parse_bandwidth_mb(pairs.take("bandwidth"))?,
     };
-    Ok(DiskArg { disk })
+    Ok(DiskArg { disk, is_placed })
 }
 
 /// The size of the disk. 0: the image decides.
@@ -367,6 +394,15 @@ mod tests {
         for (text, says) in table {
             let error = parse_disk(text).unwrap_err();
             assert!(error.contains(says), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_new_disk_goes_to_the_pool_of_the_others_unless_it_names_one() {
+        let others = [parse_disk("pool=nfs,size=1G").unwrap().named("web", 0, None)];
+        for (text, pool) in [("size=10G", "nfs"), ("pool=default,size=10G", "default")] {
+            let added = parse_disk(text).unwrap().beside(&others).named("web", 1, None);
+            assert_eq!(added.location, in_pool(pool, "web-disk1"), "{text}");
         }
     }
 }

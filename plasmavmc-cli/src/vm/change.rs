@@ -193,7 +193,10 @@ fn change_devices(changed: &mut Changed, args: &UpdateArgs, generation: u64) -> 
     }
     for disk in &args.disks {
         let index = free_index("disk", &disk_names);
-        let disk = disk.clone().named(&spec.name, index, Some(generation + 1));
+        let disk = disk
+            .clone()
+            .beside(&spec.disks)
+            .named(&spec.name, index, Some(generation + 1));
         disk_names.push(disk.name.clone());
         spec.disks.push(disk);
         is_changed("disks");

@@ -258,7 +258,9 @@ fn request(args: CreateArgs) -> Result<CreateVmRequest, Failure> {
         request.disks.insert(0, root.named(&request.name, 0, None));
     }
     for disk in args.disks {
-        let disk = disk.named(&request.name, request.disks.len(), None);
+        let disk = disk
+            .beside(&request.disks)
+            .named(&request.name, request.disks.len(), None);
         request.disks.push(disk);
     }
     for mut nic in args.nics {
