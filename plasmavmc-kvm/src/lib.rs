@@ -19,6 +19,7 @@ pub mod file;
 pub mod guard_client;
 pub mod guest;
 pub mod image;
+pub mod launcher;
 pub mod layers;
 pub mod machine;
 pub mod preflight;

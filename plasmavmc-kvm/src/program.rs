@@ -13,6 +13,8 @@ use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::{Child, Command};
 
+use crate::launcher::Launch;
+
 const MAX_OUTPUT_BYTES: u64 = 4 << 20;
 /// Enough of an error message to understand it.
 const MAX_COMPLAINT_BYTES: u64 = 16 << 10;
@@ -70,7 +72,8 @@ pub(crate) async fn run(
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .kill_on_drop(true)
-        .spawn()
+        .launch()
+        .await
         .map_err(start_error)?;
     limit(&child, limits).map_err(start_error)?;
     // When the deadline passes, dropping the child kills it, and the runtime reaps it.

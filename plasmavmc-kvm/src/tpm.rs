@@ -12,6 +12,7 @@ use std::process::Stdio;
 
 use tokio::process::{Child, Command};
 
+use crate::launcher::Launch;
 use crate::program::{Limits, ProgramError, run};
 use crate::refused::{Reason, Refused};
 
@@ -55,7 +56,8 @@ impl Tpm {
             .stderr(Stdio::null())
             // An interrupt from the terminal of the server is not for the VMs.
             .process_group(0)
-            .spawn()
+            .launch()
+            .await
             .map_err(failed)?;
         Ok(Self {
             socket: ours.into(),

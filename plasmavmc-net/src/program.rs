@@ -58,16 +58,16 @@ impl Program {
                 source,
             },
         };
-        let mut child = Command::new(self.name)
+        let mut command = Command::new(self.name);
+        command
             .args(arguments)
             // Error messages are searched, and only in English.
             .env("LC_ALL", "C")
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
-            .kill_on_drop(true)
-            .spawn()
-            .map_err(failed)?;
+            .kill_on_drop(true);
+        let mut child = start(command).await.map_err(failed)?;
         let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
         let ending = async {
             let ((), output, complaint) = tokio::join!(feed(stdin, input), read(stdout), read(stderr));
@@ -105,6 +105,18 @@ impl Program {
             complaint,
         }
     }
+}
+
+/// A start blocks for as long as a file that this process has open is on storage that hangs, so it gets a thread. That
+/// has to be a new one, which inherits the network namespace of the caller.
+async fn start(mut command: Command) -> io::Result<tokio::process::Child> {
+    let (runtime, (answer, child)) = (tokio::runtime::Handle::current(), tokio::sync::oneshot::channel());
+    std::thread::Builder::new().name("launcher".to_owned()).spawn(move || {
+        let _entered = runtime.enter();
+        // If the caller has gone, dropping the child kills it.
+        let _ = answer.send(command.spawn());
+    })?;
+    child.await.map_err(io::Error::other)?
 }
 
 async fn feed(stdin: Option<ChildStdin>, input: &str) {

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use plasmavmc_kvm::launcher::Launch;
 use rustix::process::geteuid;
 use tokio::process::Command;
 use tokio::time::timeout;
@@ -54,6 +55,6 @@ async fn can_unshare(options: &[&str]) -> bool {
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null());
-    let ended = timeout(TRIAL, trial.kill_on_drop(true).status()).await;
+    let ended = timeout(TRIAL, async { trial.kill_on_drop(true).launch().await?.wait().await }).await;
     ended.is_ok_and(|status| status.is_ok_and(|status| status.success()))
 }

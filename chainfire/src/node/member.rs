@@ -212,9 +212,9 @@ impl Member {
         &self.contact
     }
 
-    /// Whether the disk is too full for writes, or so slow that another member should lead.
+    /// Whether the disk is too full for writes, or anything else says that another member should lead.
     pub fn lacks_room(&self) -> bool {
-        self.disk.check().is_err() || self.disk.is_slow()
+        self.disk.check().is_err() || self.disk.is_slow() || self.contact.is_stalled()
     }
 
     /// Why the applied state was rebuilt when this member was opened, if it was.

@@ -6,6 +6,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+/// A member whose pulse has stopped for this long should not lead.
+const STALLED_AFTER: Duration = Duration::from_secs(5);
+
 /// The last contact with a leader and the last promise, on this machine's monotonic clock.
 #[derive(Debug)]
 pub struct LeaderContact {
@@ -17,6 +20,8 @@ pub struct LeaderContact {
     standing: AtomicUsize,
     /// Whether this member, as the leader, is silent so that another member can be elected.
     giving_way: AtomicUsize,
+    /// When the program that acts on this member's leadership last showed that it runs. `None`: there is no such program.
+    pulse: Mutex<Option<Instant>>,
 }
 
 /// Increments a counter until it is dropped.
@@ -45,6 +50,7 @@ impl Default for LeaderContact {
             voting: AtomicUsize::new(0),
             standing: AtomicUsize::new(0),
             giving_way: AtomicUsize::new(0),
+            pulse: Mutex::new(None),
         }
     }
 }
@@ -53,6 +59,16 @@ impl LeaderContact {
     /// Records a message from a leader, or a vote for a candidate that may become one.
     pub fn heard(&self) {
         *self.last.lock() = Instant::now();
+    }
+
+    /// Records that the program which acts on this member's leadership runs. After the first call it has to call every
+    /// second, or this member leaves the lead to another.
+    pub fn pulse(&self) {
+        *self.pulse.lock() = Some(Instant::now());
+    }
+
+    pub fn is_stalled(&self) -> bool {
+        self.pulse.lock().is_some_and(|last| last.elapsed() > STALLED_AFTER)
     }
 
     /// Records a promise to vote for a candidate. During this time, this member does not stand against it.

@@ -122,11 +122,11 @@ impl Elections {
         }
     }
 
-    /// The head start for members whose disks have room.
+    /// The head start for members that are fit to lead.
     fn courtesy(&self) -> Duration {
         match self.disk.check() {
-            Ok(()) => Duration::ZERO,
-            Err(_) => self.timing.lease * 2,
+            Ok(()) if !self.contact.is_stalled() => Duration::ZERO,
+            _ => self.timing.lease * 2,
         }
     }
 
@@ -169,21 +169,21 @@ impl Elections {
         taken_up && matches!(tokio::time::timeout(patience, decided).await, Ok(Ok(_)))
     }
 
-    /// Makes the leader step aside if no quorum responds, or if its disk is full or slow and another member could
-    /// accept the writes. Once the leader is silent, the others can elect a new one.
+    /// Makes the leader step aside if no quorum responds, or if its disk is full or slow or its controller stands still,
+    /// and another member could do better. Once the leader is silent, the others can elect a new one.
     async fn lead(&self, standing: &Standing) {
         let alone = standing.membership.voter_ids().count() == 1;
         let is_heard = standing
             .quorum_silent_for
             .is_none_or(|silence| silence < self.timing.lease * 2);
         self.raft.runtime_config().heartbeat(true);
-        let is_well = self.disk.check().is_ok() && !self.disk.is_slow();
+        let is_well = self.disk.check().is_ok() && !self.disk.is_slow() && !self.contact.is_stalled();
         if alone || (is_heard && is_well) {
             tokio::time::sleep(WATCH_EVERY).await;
         } else if !is_heard {
             self.give_way("no quorum answers this leader").await;
         } else if self.another_has_room(standing).await {
-            self.give_way("the disk of this leader is full or slow, and another member's is not")
+            self.give_way("its disk is full or slow, or its controller stands still, and another member is well")
                 .await;
         } else {
             tokio::time::sleep(self.timing.lease).await;

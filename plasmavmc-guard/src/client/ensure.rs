@@ -19,13 +19,20 @@ pub async fn ensure_running(directory: &Path, program: &Path) -> Result<Client, 
     }
     // This process starts the guard, waits until it listens, and exits. So the guard does not depend on a parent
     // process.
-    let starting = Command::new(program)
+    let mut command = Command::new(program);
+    command
         .arg("start")
         .arg("--dir")
         .arg(directory)
         .stdin(Stdio::null())
-        .kill_on_drop(true)
-        .output();
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true);
+    let starting = async {
+        // A start blocks for as long as a file that this process has open is on storage that hangs.
+        let child = tokio::task::spawn_blocking(move || command.spawn()).await??;
+        child.wait_with_output().await
+    };
     let output = timeout(START_PATIENCE, starting)
         .await
         .map_err(|_| EnsureError::TimedOut { after: START_PATIENCE })?

@@ -13,6 +13,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::{Accelerator, remembered};
+use crate::launcher::Launch;
 
 const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
 /// The models that hosts agree on, the best one first. Those with protection against Spectre come before those without.
@@ -67,7 +68,8 @@ async fn ask(program: &Path, machine: &str) -> io::Result<String> {
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .kill_on_drop(true)
-        .spawn()?;
+        .launch()
+        .await?;
     // It stays open: QEMU drops the questions that it has not answered when its input ends.
     let mut input = child.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?;
     input.write_all(QUESTIONS.as_bytes()).await?;

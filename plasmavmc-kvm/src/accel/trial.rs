@@ -24,6 +24,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::decision::{Accelerator, Outcome};
 use super::firmware;
+use crate::launcher::Launch;
 
 /// Even nested KVM takes much less than this; TCG needs 100 ms.
 pub const DEADLINE: Duration = Duration::from_secs(2);
@@ -55,7 +56,8 @@ pub async fn run(program: &Path, accelerator: Accelerator, machine: &str, cpu: &
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .kill_on_drop(true)
-        .spawn()
+        .launch()
+        .await
         .map_err(|source| TrialError::Start {
             program: program.display().to_string(),
             source,

@@ -102,6 +102,8 @@ pub struct Starter {
     pub kvm: Option<Arc<Host>>,
     /// Replication has its own threads, so that client load cannot delay a heartbeat.
     pub raft: tokio::runtime::Handle,
+    /// The threads of the session, the controller and the cache. Nothing on them opens a pool or starts a program.
+    pub control: tokio::runtime::Handle,
     pub store_metrics: Arc<chainfire::metrics::Metrics>,
     /// Ends streams of the API, and nothing else.
     pub streams: CancellationToken,
@@ -162,6 +164,7 @@ impl Starter {
         let node = Node::start(options, Arc::clone(&self.store_metrics), self.raft.clone()).await?;
         let commits = Arc::<CommitLatency>::default();
         let stop = CancellationToken::new();
+        let _control = self.control.enter();
         Ok(Joined {
             kv: Arc::new(TimedKv::new(Arc::new(node.kv()), Arc::clone(&commits))),
             leadership: leadership::follow(node.clone(), stop.clone()),
@@ -177,7 +180,10 @@ impl Starter {
     /// Starts the other parts.
     pub async fn run(&self, mut joined: Joined) -> Result<Running, MemberError> {
         let stop_cache = CancellationToken::new();
-        let cache = Cache::start(Arc::clone(&joined.kv), stop_cache.clone());
+        let cache = {
+            let _control = self.control.enter();
+            Cache::start(Arc::clone(&joined.kv), stop_cache.clone())
+        };
         joined.kv = Arc::new(KeepsNewer::new(joined.kv, cache.clone()));
         let stop_controller = CancellationToken::new();
         let controller = self.controller(&joined, &cache, stop_controller.clone());
@@ -254,6 +260,7 @@ impl Starter {
             own: self.identity.host_id,
             members: Arc::new(Peers { node }),
         };
+        let _control = self.control.enter();
         Controller::start(
             Arc::clone(&joined.kv),
             cache.clone(),
@@ -280,6 +287,7 @@ impl Starter {
             config: agent_config(&self.config),
             voters: joined.voters.clone(),
             tls: Arc::clone(&joined.presence.tls.connects),
+            control: self.control.clone(),
             stop: CancellationToken::new(),
         };
         Ok(Some(HostAgent::start(parts).await?))

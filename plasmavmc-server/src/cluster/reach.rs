@@ -57,6 +57,12 @@ pub struct Peers {
 
 #[async_trait]
 impl OtherMembers for Peers {
+    fn pulse(&self) {
+        if let Ok(member) = self.node.member() {
+            member.contact().pulse();
+        }
+    }
+
     /// A server whose version lacks this call counts as one that does not know since when.
     async fn listens_since(&self, address: &Address) -> Option<u64> {
         let member = self.node.member().ok()?;

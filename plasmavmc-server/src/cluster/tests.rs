@@ -44,6 +44,7 @@ impl Server {
             config,
             kvm: None,
             raft: tokio::runtime::Handle::current(),
+            control: tokio::runtime::Handle::current(),
             store_metrics: Arc::default(),
             streams: stop.clone(),
         };

@@ -71,6 +71,14 @@ impl Controller {
         stop: CancellationToken,
     ) -> Self {
         let known = uptimes::Known::new();
+        let members = Arc::clone(&others.members);
+        // In the task of the controller, so that it stops when a step blocks its thread or panics.
+        let pulse = async move {
+            loop {
+                members.pulse();
+                tokio::time::sleep(LOOK_EVERY).await;
+            }
+        };
         let asking = uptimes::Asking {
             own: others.own,
             cache: cache.clone(),
@@ -86,7 +94,10 @@ impl Controller {
         };
         let task = task::spawn(async move {
             let both = async { tokio::join!(lead.run(), asking.run()) };
-            stop.run_until_cancelled(both).await;
+            tokio::select! {
+                _ = stop.run_until_cancelled(both) => {}
+                () = pulse => {}
+            }
         });
         Self { task }
     }

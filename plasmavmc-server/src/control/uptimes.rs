@@ -34,6 +34,9 @@ pub trait OtherMembers: Debug + Send + Sync {
     /// The revision since which a member has been listening. `None` if it does not answer, does not know, or cannot be
     /// asked.
     async fn listens_since(&self, address: &Address) -> Option<u64>;
+
+    /// Shows that this server's controller runs. Otherwise one of the others takes the lead.
+    fn pulse(&self) {}
 }
 
 /// The answers of the other members. Cheap to clone.

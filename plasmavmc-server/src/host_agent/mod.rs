@@ -170,6 +170,8 @@ pub struct AgentParts {
     pub voters: watch::Receiver<usize>,
     /// For connections to other servers.
     pub tls: Arc<ClientConfig>,
+    /// Runs the heartbeats and renews the lease, whatever blocks the other threads.
+    pub control: tokio::runtime::Handle,
     pub stop: CancellationToken,
 }
 
@@ -252,8 +254,8 @@ impl HostAgent {
         let volumes = PoolVolumes::new(&provisioner, vms.teller());
         let tasks = vec![
             networking,
-            task::spawn(link.run()),
-            task::spawn(heartbeats.run()),
+            parts.control.spawn(task::boxed(link.run())),
+            parts.control.spawn(task::boxed(heartbeats.run())),
             task::spawn(inventory.keep(load, stop.clone())),
             task::spawn(vms.run(told)),
         ];

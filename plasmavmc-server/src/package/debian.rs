@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use plasmavmc_kvm::launcher::Launch;
 use tokio::process::Command;
 use tokio::time::timeout;
 
@@ -48,7 +49,12 @@ fn command(program: impl AsRef<OsStr>) -> Command {
 /// Returns what it prints. `what` says what its failure means.
 async fn run(what: &'static str, command: &mut Command) -> Result<String, PackageError> {
     let failed = |said| PackageError::Program { what, said };
-    let output = timeout(ENDS_WITHIN, command.stdin(Stdio::null()).kill_on_drop(true).output()).await;
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    let ended = async { command.kill_on_drop(true).launch().await?.wait_with_output().await };
+    let output = timeout(ENDS_WITHIN, ended).await;
     let output = output.unwrap_or_else(|elapsed| Err(elapsed.into()));
     let output = output.map_err(|error| failed(error.to_string()))?;
     match output.status.success() {

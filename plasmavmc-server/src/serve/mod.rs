@@ -97,7 +97,10 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeErr
     };
     let listener = transport::bind(&config.server.listen.to_string()).await?;
     let address = listener.local_addr().map_err(ServeError::Threads)?;
-    let raft = raft_threads().map_err(ServeError::Threads)?;
+    let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let raft = threads("raft", (processors / 2).clamp(1, 2)).map_err(ServeError::Threads)?;
+    // Two, so that a long step of the controller delays no heartbeat.
+    let control = threads("control", 2).map_err(ServeError::Threads)?;
     let streams = CancellationToken::new();
     let store_metrics = Arc::<chainfire::metrics::Metrics>::default();
     let beginning = config.beginning.clone();
@@ -109,6 +112,7 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeErr
             identity,
             kvm,
             raft: raft.handle().clone(),
+            control: control.handle().clone(),
             store_metrics: Arc::clone(&store_metrics),
             streams: streams.clone(),
         },
@@ -141,6 +145,7 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeErr
     if tokio::time::timeout(STOP_WITHIN, ending).await.is_err() {
         tracing::warn!("stopped without waiting any longer; nothing acknowledged is lost, and VMs run on");
     }
+    control.shutdown_background();
     raft.shutdown_background();
     outcome
 }
@@ -207,12 +212,11 @@ fn say_hello(config: &Config, identity: &HostIdentity, address: SocketAddr) {
     tracing::info!(%address, %cluster, host = %name, id = %host_id, witness, %dir, version = env!("CARGO_PKG_VERSION"), "listening");
 }
 
-/// The threads of replication. They are separate, so that no load delays a heartbeat.
-fn raft_threads() -> std::io::Result<tokio::runtime::Runtime> {
-    let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+/// Threads for work that neither load nor storage may delay.
+fn threads(name: &str, count: usize) -> std::io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_multi_thread()
-        .worker_threads((processors / 2).clamp(1, 2))
-        .thread_name("raft")
+        .worker_threads(count)
+        .thread_name(name)
         .enable_all()
         .build()
 }

@@ -42,6 +42,7 @@ impl Port {
             config,
             kvm: None,
             raft: tokio::runtime::Handle::current(),
+            control: tokio::runtime::Handle::current(),
             store_metrics: Arc::default(),
             streams: stop.clone(),
         };

@@ -10,6 +10,7 @@ use std::process::Stdio;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use plasmavmc_kvm::launcher::Launch;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Command;
@@ -114,7 +115,8 @@ pub(super) async fn convert(
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .kill_on_drop(true)
-        .spawn()?;
+        .launch()
+        .await?;
     let (output, errors) = (child.stdout.take(), child.stderr.take());
     let ((), complaint) = tokio::try_join!(follow(output, percent), read_complaint(errors))?;
     let status = child.wait().await?;

@@ -14,6 +14,7 @@ use plasmavmc_kvm::argv::{Placed, disk_node};
 use plasmavmc_kvm::copies::ReplicaName;
 use plasmavmc_kvm::guard_client::Lifeline;
 use plasmavmc_kvm::image::{VerifiedDisk, layers};
+use plasmavmc_kvm::launcher::Launch;
 use plasmavmc_kvm::qmp::{self, ConnectError, Qmp};
 use plasmavmc_types::Disk;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
@@ -227,7 +228,8 @@ impl StorageDaemon {
             .process_group(0)
             .kill_on_drop(is_ours);
         command
-            .spawn()
+            .launch()
+            .await
             .map_err(ReplicaError::io("start the storage program for", path))
     }
 }

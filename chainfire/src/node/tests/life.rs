@@ -214,3 +214,16 @@ async fn a_member_that_starts_with_another_address_is_found_there() {
     until_at(&node, id, &address).await;
     cluster.members.push((node, server));
 }
+
+#[tokio::test]
+async fn a_leader_whose_controller_stands_still_hands_over() {
+    let cluster = Cluster::start(Limits::default()).await;
+    let stalled = serving(&cluster.members[0].0).await;
+    let other = serving(&cluster.members[1].0).await;
+    assert!(stalled.leads());
+    stalled.contact().pulse();
+    let mut metrics = other.raft().metrics();
+    let handed_over = metrics.wait_for(|metrics| metrics.current_leader.is_some_and(|id| id != stalled.id()));
+    let waited = tokio::time::timeout(std::time::Duration::from_secs(30), handed_over).await;
+    assert!(waited.is_ok(), "it still leads");
+}

@@ -149,6 +149,7 @@ impl Place {
             config,
             voters: tokio::sync::watch::channel(voters).1,
             tls: tls(),
+            control: tokio::runtime::Handle::current(),
             stop: self.stop.clone(),
         };
         HostAgent::start(parts).await.unwrap()

@@ -1,0 +1,60 @@
+//! Starts programs on a thread of its own.
+//!
+//! `Command::spawn` blocks until the child has called `exec`, which closes the descriptors that it inherited. Closing a
+//! file on NFS waits for the server, so a start can take as long as an outage of any pool. The thread never ends, because
+//! a child that asks for a signal at the death of its parent gets it when the starting *thread* ends.
+
+use std::io;
+use std::sync::LazyLock;
+
+use tokio::process::{Child, Command};
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, oneshot};
+
+const QUEUED_STARTS: usize = 64;
+
+struct Start {
+    command: Command,
+    runtime: Handle,
+    answer: oneshot::Sender<io::Result<Child>>,
+}
+
+static STARTS: LazyLock<io::Result<mpsc::Sender<Start>>> = LazyLock::new(|| {
+    let (starts, mut queue) = mpsc::channel::<Start>(QUEUED_STARTS);
+    std::thread::Builder::new().name("launcher".to_owned()).spawn(move || {
+        while let Some(mut start) = queue.blocking_recv() {
+            if !start.answer.is_closed() {
+                let _entered = start.runtime.enter();
+                let child = start.command.spawn();
+                // It holds the child's ends of pipes and sockets.
+                drop(start.command);
+                // If the caller has gone, the child is dropped as the caller would have dropped it.
+                let _ = start.answer.send(child);
+            }
+        }
+    })?;
+    Ok(starts)
+});
+
+/// Replaces `Command::spawn` in the server.
+pub trait Launch {
+    /// Starts the program without blocking a thread of the runtime. The command cannot be used again.
+    fn launch(&mut self) -> impl Future<Output = io::Result<Child>> + Send;
+}
+
+impl Launch for Command {
+    async fn launch(&mut self) -> io::Result<Child> {
+        let starts = STARTS
+            .as_ref()
+            .map_err(|error| io::Error::new(error.kind(), error.to_string()))?;
+        let (answer, child) = oneshot::channel();
+        let start = Start {
+            command: std::mem::replace(self, Command::new("")),
+            runtime: Handle::current(),
+            answer,
+        };
+        let ended = || io::Error::other("the thread that starts programs has ended");
+        starts.send(start).await.map_err(|_| ended())?;
+        child.await.map_err(|_| ended())?
+    }
+}
