@@ -145,30 +145,25 @@ async fn complete(member: &Member, options: &NodeOptions, identity_file: &Path) 
     tracing::info!(id = settled.member_id, "this member votes");
 }
 
-/// Returns when the cluster knows this member by this address.
+/// Returns when a leader has confirmed that the cluster knows this member by this address. The member's own log proves
+/// nothing: its entry may never be committed, and it may lack a later one.
 async fn announce(member: &Member, address: &str) {
     let mut refusal = String::new();
     loop {
         let membership = member.membership();
         let known = membership.get_node(&member.id());
-        if known.is_some_and(|peer| peer.address == address) {
-            return;
-        }
-        // Otherwise, this member does not know the membership yet, or it was removed.
+        let has_moved = known.is_some_and(|peer| peer.address != address);
         let asked = match known {
             Some(_) => ask_to_move(member, address).await,
-            None => Ok(()),
+            // This member does not know the membership yet, or it was removed.
+            None => Err(Status::unavailable("")),
         };
-        let mut pause = STEP_EVERY;
-        if let Err(status) = asked {
-            if is_refusal(&status) {
-                pause = REFUSED_FOR;
-            }
-            if refusal != status.message() {
-                status.message().clone_into(&mut refusal);
-                tracing::warn!(address, reason = refusal, "the others do not reach this member yet");
-            }
+        let Err(status) = asked else { return };
+        if has_moved && refusal != status.message() {
+            status.message().clone_into(&mut refusal);
+            tracing::warn!(address, reason = refusal, "the others do not reach this member yet");
         }
+        let pause = if is_refusal(&status) { REFUSED_FOR } else { STEP_EVERY };
         tokio::time::sleep(pause).await;
     }
 }

@@ -180,7 +180,11 @@ pub async fn relocate(member: &Member, request: &proto::MemberMoveRequest) -> Re
     let membership = member.membership();
     let before = membership.get_node(&id).ok_or(MembershipError::Unknown { id })?;
     if before.address == address {
-        return Ok(());
+        // An entry that is not committed is lost with its leader, and a deposed leader does not know the later ones.
+        let entry = *member.raft().metrics().borrow().membership_config.log_id();
+        let confirmed = tokio::time::timeout(member.timing().call_deadline, member.raft().get_read_log_id()).await;
+        let is_committed = matches!(confirmed, Ok(Ok((_, applied))) if applied >= entry);
+        return is_committed.then_some(()).ok_or(MembershipError::UnderWay);
     }
     // Members are also found by their address, for example to remove them.
     if let Some((id, _)) = membership.nodes().find(|(_, peer)| peer.address == address) {

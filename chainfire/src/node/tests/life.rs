@@ -227,3 +227,22 @@ async fn a_leader_whose_controller_stands_still_hands_over() {
     let waited = tokio::time::timeout(std::time::Duration::from_secs(30), handed_over).await;
     assert!(waited.is_ok(), "it still leads");
 }
+
+#[tokio::test]
+async fn a_leader_without_a_quorum_confirms_no_address() {
+    let mut cluster = Cluster::start(Limits::default()).await;
+    let leader = serving(&cluster.members[0].0).await;
+    let request = crate::proto::MemberMoveRequest {
+        cluster_id: String::new(),
+        member_id: leader.id(),
+        address: cluster.members[0].0.options().advertise.clone(),
+    };
+    let confirmed = async { while membership::relocate(&leader, &request).await.is_err() {} };
+    tokio::time::timeout(PATIENCE, confirmed).await.unwrap();
+    for (node, server) in cluster.members.drain(1..) {
+        node.shutdown().await;
+        server.stop().await;
+    }
+    let unconfirmed = membership::relocate(&leader, &request).await.unwrap_err();
+    assert!(matches!(unconfirmed, MembershipError::UnderWay), "{unconfirmed}");
+}
