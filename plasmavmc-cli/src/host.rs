@@ -157,8 +157,14 @@ async fn prepare_shutdown(
         .into(),
         timeout_ms: u64::try_from(within.as_millis()).unwrap_or(u64::MAX),
         migrate_ms: Some(u64::try_from(migrate_for.as_millis()).unwrap_or(u64::MAX)),
+        local: false,
     };
-    let mut host = context.client.ask(&doing, request).await?;
+    let mut host = match context.client.ask(&doing, request.clone()).await {
+        Err(Failure::Nobody { .. }) if request.id.is_empty() => {
+            return power_off_locally(context, &doing, request, (!no_wait).then_some(within)).await;
+        }
+        answer => answer?,
+    };
     if !no_wait && host.mode() == host::Mode::ShuttingDown {
         let remains = format!(
             "its VMs go on leaving. To end that: plasmavmc host activate {}",
@@ -172,6 +178,31 @@ async fn prepare_shutdown(
         .await?;
     }
     show(context, &host)
+}
+
+/// Without a quorum nothing can be stored or moved, but guests can still power off. Waits for that for `within`.
+async fn power_off_locally(
+    context: &Context,
+    doing: &str,
+    request: PrepareHostShutdownRequest,
+    within: Option<Duration>,
+) -> Result<(), Failure> {
+    let request = PrepareHostShutdownRequest { local: true, ..request };
+    let begun = Instant::now();
+    let mut line = StepLine::new(&context.screen);
+    let left = loop {
+        let left = context.client.ask(doing, request.clone()).await?.vms;
+        if left == 0 || within.is_none_or(|within| begun.elapsed() > within + GRACE) {
+            break left;
+        }
+        line.say(format!("there is no quorum; guests that have yet to power off: {left}"));
+        sleep(LOOK_EVERY).await;
+    };
+    drop(line);
+    context.screen.note(&format!(
+        "there is no quorum, so no VM was moved. The guests of this host were asked to power off; still executing: {left}"
+    ));
+    Ok(())
 }
 
 /// The host acts by itself, also without a quorum. So this goes on waiting while no server answers: what still runs at the

@@ -38,6 +38,13 @@ pub enum Observed {
     Gone(Exit),
 }
 
+impl Observed {
+    /// Whether its guest could act on a request to power off.
+    pub fn executes(&self) -> bool {
+        matches!(self, Self::Running | Self::Stopping | Self::Rebooting)
+    }
+}
+
 /// A device change that could not be made.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unchanged {
@@ -288,6 +295,15 @@ impl Here {
         Self::of(view, host, (session, lease), now_ms, ids, |id| {
             local.remove(&id).unwrap_or_else(|| Local::empty(fresh()))
         })
+    }
+
+    /// Adds a departure that could not be stored, because this host has no quorum.
+    #[must_use]
+    pub fn departing(mut self, departure: Departure) -> Self {
+        self.takes_starts = false;
+        self.departs = Some(departure);
+        self.departure_due_ms = Some(departure.until_ms).filter(|until_ms| *until_ms > self.now_ms);
+        self
     }
 
     /// As [`Self::collect`], for these VMs alone.

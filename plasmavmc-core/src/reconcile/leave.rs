@@ -18,11 +18,7 @@ use super::{HostAction, room};
 pub(super) fn act(placed: &Placed<'_>) -> Option<HostAction> {
     let departure = placed.case.here.departs?;
     let machine = placed.living()?;
-    let executes = matches!(
-        machine.observed,
-        Observed::Running | Observed::Stopping | Observed::Rebooting
-    );
-    (executes && !placed.is_ordered()).then_some(HostAction::Leave {
+    (machine.observed.executes() && !placed.is_ordered()).then_some(HostAction::Leave {
         vm: placed.case.id,
         attempt: machine.attempt,
         until_ms: departure.until_ms,

@@ -19,6 +19,7 @@ use super::backend::Backend;
 use super::error::{ApiError, ClusterError};
 use super::{Api, find_host, show};
 use crate::clock::wall_ms;
+use crate::host_agent::LocalDeparture;
 use crate::store::{ClusterConfig, Key, TheCluster, Transaction};
 
 pub async fn list(backend: &Backend, stale: bool) -> Result<ListHostsResponse, ApiError> {
@@ -155,6 +156,35 @@ const MOST_MOVES_PER_HOUR: u32 = 60;
 const LEAST_MS: u64 = 1000;
 const MOST_MS: u64 = 24 * 3600 * 1000;
 
+fn timeout_ms(asked: &PrepareHostShutdownRequest, checks: &mut Checks) -> u64 {
+    let within_ms = match asked.timeout_ms {
+        0 => DEPARTS_WITHIN_MS,
+        given => given,
+    };
+    checks.require_range("timeout_ms", within_ms, LEAST_MS..=MOST_MS);
+    within_ms
+}
+
+/// Makes the guests of this host power off, without the store.
+async fn shut_down_locally(
+    departure: Option<LocalDeparture>,
+    asked: &PrepareHostShutdownRequest,
+) -> Result<api::Host, Status> {
+    let mut checks = Checks::of("preparation of a shutdown");
+    let within_ms = timeout_ms(asked, &mut checks);
+    checks.require(asked.id.is_empty(), "id", || "must be empty with `local`".to_owned());
+    checks.finish(()).map_err(ApiError::from)?;
+    let executing = match departure {
+        Some(departure) => departure.request(wall_ms() + within_ms).await,
+        None => Some(0),
+    };
+    let executing = executing.ok_or_else(|| Status::unavailable("this server has not taken over its VMs yet"))?;
+    Ok(api::Host {
+        vms: executing.try_into().unwrap_or(u32::MAX),
+        ..api::Host::default()
+    })
+}
+
 /// Makes the VMs of a host migrate or power off. They move to other hosts or wait for this one, until it boots again.
 pub(super) async fn prepare_shutdown(
     backend: &Backend,
@@ -164,13 +194,8 @@ pub(super) async fn prepare_shutdown(
         Vms::Unspecified | Vms::Move => Leaving::Move,
         Vms::Stay => Leaving::Stay,
     };
-    let within_ms = if asked.timeout_ms == 0 {
-        DEPARTS_WITHIN_MS
-    } else {
-        asked.timeout_ms
-    };
     let mut checks = Checks::of("preparation of a shutdown");
-    checks.require_range("timeout_ms", within_ms, LEAST_MS..=MOST_MS);
+    let within_ms = timeout_ms(&asked, &mut checks);
     let migrate_ms = asked.migrate_ms.unwrap_or(MIGRATES_WITHIN_MS);
     checks.require_range("migrate_ms", migrate_ms, 0..=MOST_MS);
     checks.finish(())?;
@@ -296,9 +321,11 @@ impl HostService for Api {
         &self,
         request: Request<PrepareHostShutdownRequest>,
     ) -> Result<Response<api::Host>, Status> {
-        Ok(Response::new(
-            prepare_shutdown(&self.backend(&request)?, request.into_inner()).await?,
-        ))
+        let (backend, asked) = (self.backend(&request)?, request.into_inner());
+        Ok(Response::new(match asked.local {
+            true => shut_down_locally(self.place()?.departure.clone(), &asked).await?,
+            false => prepare_shutdown(&backend, asked).await?,
+        }))
     }
 
     async fn activate_host(&self, request: Request<ActivateHostRequest>) -> Result<Response<api::Host>, Status> {

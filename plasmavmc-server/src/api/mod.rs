@@ -108,6 +108,8 @@ pub struct MemberParts {
     /// `None` on a witness.
     pub volumes: Option<PoolVolumes>,
     /// `None` on a witness.
+    pub departure: Option<crate::host_agent::LocalDeparture>,
+    /// `None` on a witness.
     pub keepers: Option<crate::host_agent::Keepers>,
     /// `None` on a witness.
     pub disks: Option<crate::host_agent::disks::Disks>,

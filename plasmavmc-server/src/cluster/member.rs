@@ -211,6 +211,7 @@ impl Starter {
             node: joined.node.clone(),
             images: agent.as_ref().map(HostAgent::images),
             volumes: agent.as_ref().map(HostAgent::volumes),
+            departure: agent.as_ref().map(HostAgent::departure),
             keepers: agent.as_ref().map(HostAgent::keepers),
             consoles: agent.as_ref().map(HostAgent::consoles).unwrap_or_default(),
             installer: agent.as_ref().map(HostAgent::installer).unwrap_or_default(),

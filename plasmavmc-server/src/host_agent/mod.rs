@@ -6,6 +6,7 @@
 //!   heartbeat            opens the session and sends heartbeats, with what this host has (facts)
 //!   lease                sends the guard the deadline of leased VMs after every committed heartbeat
 //!   vms                  the loop: stored and local state -> core::reconcile -> QEMU and transactions
+//!   departure            a shutdown of this host without a quorum
 //!   prepare, pools       what a VM needs before its QEMU is started
 //!   networks             links and rules for the networks of VMs
 //!   storage              whether the storage of a VM answers
@@ -29,6 +30,7 @@
 mod claims;
 mod console;
 mod copies;
+mod departure;
 pub mod disks;
 pub mod facts;
 mod files;
@@ -77,6 +79,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use console::{Attached, ConsoleError, ConsoleHub, Keyboard};
 pub use copies::Keepers;
+pub use departure::LocalDeparture;
 pub use facts::CapacityRule;
 pub use installer::Installer;
 pub use pools::Pool;
@@ -194,6 +197,7 @@ pub struct HostAgent {
     installer: Installer,
     keepers: Keepers,
     disks: Disks,
+    departure: LocalDeparture,
     rights: watch::Receiver<Rights>,
     port_warnings: watch::Sender<Vec<String>>,
     stop: CancellationToken,
@@ -251,22 +255,22 @@ impl HostAgent {
             guard,
             stop: stop.clone(),
         };
-        let volumes = PoolVolumes::new(&provisioner, vms.teller());
+        let teller = vms.teller();
         let tasks = vec![
             networking,
-            parts.control.spawn(task::boxed(link.run())),
-            parts.control.spawn(task::boxed(heartbeats.run())),
+            parts.control.spawn(task::boxed(keep_session(link, heartbeats))),
             task::spawn(inventory.keep(load, stop.clone())),
             task::spawn(vms.run(told)),
         ];
         unfinished.disarm();
         Ok(Self {
             images: provisioner.images.clone(),
-            volumes,
+            volumes: PoolVolumes::new(&provisioner, teller.clone()),
             consoles,
             installer,
             keepers,
             disks,
+            departure: LocalDeparture(teller),
             rights: rights_seen,
             port_warnings: provisioner.networks.port_warnings(),
             stop,
@@ -292,6 +296,10 @@ impl HostAgent {
     /// The layers of the disks on this host.
     pub fn disks(&self) -> Disks {
         self.disks.clone()
+    }
+
+    pub fn departure(&self) -> LocalDeparture {
+        self.departure.clone()
     }
 
     /// The images in the pools of this host.
@@ -404,4 +412,8 @@ async fn open_provisioner(
     };
     let opened = Provisioner::open(Arc::clone(kvm), config.clone(), claimant, cache.clone(), prepares).await?;
     Ok((Arc::new(opened), networking))
+}
+
+async fn keep_session(link: GuardLink, heartbeats: Heartbeats) {
+    tokio::join!(link.run(), heartbeats.run());
 }

@@ -314,7 +314,7 @@ async fn a_shutdown_is_prepared_of_a_host_that_is_here_and_taken_back() {
             id: id.to_owned(),
             timeout_ms,
             vms: vms.into(),
-            migrate_ms: None,
+            ..Default::default()
         };
         hosts::prepare_shutdown(&cluster.backend, request).await
     };

@@ -199,6 +199,7 @@ impl Vms {
     /// Handles a message to the loop.
     pub(super) fn learn(&mut self, news: News) {
         match news {
+            News::Departs { until_ms, executing } => drop(executing.send(self.depart(until_ms))),
             News::Wrote { vm, number, result } => self.wrote(vm, number, result),
             News::Launched { vm, number, result } => {
                 if self.ended(vm, number) {

@@ -38,7 +38,7 @@ use plasmavmc_core::reconcile::{Here, HereVm, Local, reconcile};
 use plasmavmc_core::room::Pools;
 use plasmavmc_core::session::Rights;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_types::{HostId, Usage, VmId};
+use plasmavmc_types::{Departure, HostId, InstanceNonce, Leaving, Usage, VmId};
 use rustls::ClientConfig;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::Instant;
@@ -62,6 +62,8 @@ const NEWS: usize = 1024;
 const SWEEP_EVERY: Duration = Duration::from_secs(10);
 /// Interval of checks for a VM that waits for another one, whose time may run out without a change.
 const WAITING_EVERY: Duration = Duration::from_secs(1);
+/// A host that is still there this long after the end of an unstored departure was not shut down after all.
+const DEPARTURE_LAPSES_MS: u64 = 120_000;
 /// Number of concurrent transactions.
 const WRITES_AT_ONCE: usize = 64;
 /// Timeout for a machine to close its monitor when the host agent stops.
@@ -109,6 +111,8 @@ pub struct Vms {
     strangers: Vec<String>,
     rights: Rights,
     room: watch::Receiver<Pools>,
+    /// A departure that could not be stored.
+    departure: Option<Departure>,
 }
 
 /// Events that wake the loop.
@@ -150,6 +154,7 @@ impl Vms {
             strangers: Vec::new(),
             rights: Rights::default(),
             room,
+            departure: None,
             parts,
         };
         (vms, told)
@@ -289,10 +294,36 @@ impl Vms {
         let ours = ids.iter().copied();
         let ours = ours.filter(|vm| self.entries.contains_key(vm) || is_ours(vm));
         let own = (self.rights.session, self.own_lease());
-        Here::of(view, host, own, wall_ms(), ours, |vm| match self.entries.get(&vm) {
+        let here = Here::of(view, host, own, wall_ms(), ours, |vm| match self.entries.get(&vm) {
             Some(entry) => entry.local(&self.parts.provisioner.storage, self.room_of(view, vm)),
             None => Local::empty(fresh_attempt()),
-        })
+        });
+        match self.departure() {
+            Some(departure) => here.departing(departure),
+            None => here,
+        }
+    }
+
+    fn departure(&self) -> Option<Departure> {
+        self.departure
+            .filter(|it| wall_ms() < it.until_ms + DEPARTURE_LAPSES_MS)
+    }
+
+    /// Begins a departure that only this host knows of, unless one is under way. Returns how many guests execute.
+    fn depart(&mut self, until_ms: u64) -> usize {
+        if self.departure().is_none() {
+            tracing::warn!("this host shuts down without a quorum: its guests are asked to power off");
+            self.departure = Some(Departure {
+                // Only a stored departure can outlive its instance.
+                instance: InstanceNonce::from_uuid(uuid::Uuid::nil()),
+                leaving: Leaving::Stay,
+                until_ms,
+                migrate_until_ms: 0,
+            });
+            self.mark_all();
+        }
+        let machines = self.entries.values().filter_map(|entry| entry.holding.as_ref());
+        machines.filter(|holding| holding.seen.observed.executes()).count()
     }
 
     /// Checks the VM at this time, or earlier if something changes. The pause after a failure is not shortened.

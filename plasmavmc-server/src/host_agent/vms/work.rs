@@ -39,6 +39,11 @@ const LOCK_WORDS: &str = "Failed to get";
 /// Messages to the loop.
 #[derive(Debug)]
 pub enum News {
+    /// The host shuts down without a quorum. Answered with the number of guests that still execute.
+    Departs {
+        until_ms: u64,
+        executing: tokio::sync::oneshot::Sender<usize>,
+    },
     Wrote {
         vm: VmId,
         number: u64,

@@ -158,6 +158,34 @@ mod slow {
     }
 
     #[test]
+    fn the_last_host_of_a_cluster_lets_its_guests_power_off() {
+        on_hosts(HOSTS, |cluster, _| async move {
+            let client = cluster.client(0)?;
+            let mut last = micro("last", "")?;
+            last.set_ha(HaPolicy::Off);
+            last.affinity = Some(Affinity {
+                hosts: vec![cluster.name(0)],
+                ..Affinity::default()
+            });
+            let last = client.running(last).await?;
+            let answers = |vm: &plasmavmc_proto::api::Vm| vm.agent == "responding";
+            client.until_vm(&last.id, "the agent to answer", BOOT, answers).await?;
+            cluster.lab().partition(&[&[0], &[1, 2]])?;
+
+            let cli = cluster.programs().cli.clone();
+            // Longer than this test waits, so the guest cannot have been killed.
+            let words = ["host", "prepare-shutdown", "--this-host", "--within", "1h"];
+            let (is_done, said) = cluster.runs(0, &cli, &words, BOOT).await?;
+            ensure!(is_done && said.contains("still executing: 0"), "{said}");
+            until("its QEMU to end", SOON, async || match cluster.qemus(0).as_slice() {
+                [] => Ok(()),
+                left => Err(format!("{left:?}")),
+            })
+            .await
+        });
+    }
+
+    #[test]
     fn a_host_that_is_cut_off_and_shut_down_lets_nothing_execute_once_more() {
         on_hosts(HOSTS, |cluster, _| async move {
             let leads = leader(&cluster, 0).await?;
@@ -177,7 +205,7 @@ mod slow {
             let cli = cluster.programs().cli.clone();
             let words = ["--timeout", "3s", "host", "prepare-shutdown", "--this-host"];
             let (is_done, said) = cluster.runs(leaves, &cli, &words, SOON).await?;
-            ensure!(!is_done && said.contains("cannot prepare the shutdown"), "{said}");
+            ensure!(is_done && said.contains("there is no quorum"), "{said}");
 
             let server = cluster.programs().server.clone();
             let dir = cluster.dir(leaves).to_string_lossy().into_owned();
