@@ -9,7 +9,7 @@ use plasmavmc_proto::api::{
     BackupRequest, ClusterStatus, ClusterStatusRequest, CreateLoginLinkRequest, CreateTokenRequest, InitRequest,
     JoinRequest, RemoveHostRequest, RotateAuthorityRequest, SetSshKeysRequest, SetTimingsRequest,
 };
-use plasmavmc_types::Address;
+use plasmavmc_types::{Address, Timings};
 use tokio::time::{sleep, timeout};
 
 use crate::args::{ClusterCommand, RemoveArgs, SshKeysArgs, TimingsArgs, TokenArgs};
@@ -232,10 +232,12 @@ async fn rotate(context: &Context) -> Result<(), Failure> {
 
 async fn set_timings(context: &Context, args: TimingsArgs) -> Result<(), Failure> {
     let ms = |time: std::time::Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    let usual = Timings::default();
+    let scaled = |usual_ms: u64| args.scale.map(|scale| usual_ms * u64::from(scale));
     let request = SetTimingsRequest {
-        heartbeat_ms: args.heartbeat.map(ms),
-        freeze_after_ms: args.freeze_after.map(ms),
-        failover_after_ms: args.failover_after.map(ms),
+        heartbeat_ms: args.heartbeat.map(ms).or(scaled(usual.heartbeat_ms)),
+        freeze_after_ms: args.freeze_after.map(ms).or(scaled(usual.freeze_after_ms)),
+        failover_after_ms: args.failover_after.map(ms).or(scaled(usual.failover_after_ms)),
     };
     let answer = context.client.ask("change the timings", request).await?;
     context

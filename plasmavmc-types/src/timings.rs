@@ -54,6 +54,13 @@ impl Timings {
         checks.finish(Self(fields))
     }
 
+    /// How many times longer than by default the store waits for its members: as many as a heartbeat has seconds, as far
+    /// as the lease has room for an election that long.
+    pub fn store_pace(&self) -> u32 {
+        let room = (self.freeze_after_ms - 2 * self.heartbeat_ms) / ELECTION_MS;
+        (self.heartbeat_ms / 1000).min(room).clamp(1, 10) as u32
+    }
+
     /// The shortest time after which a host may be fenced if its leased VMs may execute for `freeze_after_ms`. The
     /// margin covers clocks that run at different speeds and guards that wake late.
     pub const fn least_failover_ms(freeze_after_ms: u64) -> u64 {
@@ -168,6 +175,20 @@ mod tests {
             let freeze = 2 * heartbeat + ELECTION_MS + slack;
             let failover = freeze + (freeze / 4).max(MIN_MARGIN_MS) + late;
             prop_assert!(Timings::new(fields(heartbeat, freeze, failover)).is_ok());
+        }
+    }
+
+    #[test]
+    fn the_store_slows_down_with_the_heartbeat_while_an_election_fits_into_the_lease() {
+        for (heartbeat_ms, freeze_after_ms, pace) in
+            [(1000, 4000, 1), (500, 60_000, 1), (4000, 16_000, 4), (4000, 11_000, 2)]
+        {
+            let fields = TimingsFields {
+                heartbeat_ms,
+                freeze_after_ms,
+                failover_after_ms: 100_000,
+            };
+            assert_eq!(Timings::new(fields).unwrap().store_pace(), pace, "{fields:?}");
         }
     }
 }

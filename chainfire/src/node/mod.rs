@@ -88,6 +88,7 @@ struct Inner {
     metrics: Arc<Metrics>,
     replication: tokio::runtime::Handle,
     phase: watch::Sender<Phase>,
+    pace: watch::Sender<u32>,
     stop: CancellationToken,
     supervisor: Mutex<Option<tokio::task::JoinHandle<()>>>,
     /// Locks the directory while this node uses it.
@@ -132,6 +133,14 @@ impl Node {
                 reason: "it is stopping".to_owned(),
             }),
         }
+    }
+
+    /// Stretches the member's [`Timing`] by this factor, also at later starts. The member reopens for that within seconds;
+    /// if all members are told at once, they do so one after the other.
+    pub fn set_pace(&self, pace: u32) {
+        self.inner
+            .pace
+            .send_if_modified(|known| std::mem::replace(known, pace) != pace);
     }
 
     /// The runtime that replication runs on.

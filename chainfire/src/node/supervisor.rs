@@ -18,10 +18,14 @@ use crate::disk::DiskRoom;
 use crate::kv::KvError;
 use crate::log::OpenError;
 use crate::metrics::Metrics;
+use crate::raft::timing::Timing;
 use crate::state::StateError;
 
 /// The pause before the next attempt to open a member.
 const RETRY_EVERY: Duration = Duration::from_secs(1);
+const PACE_FILE: &str = "pace.json";
+/// The time between two members that reopen with another pace.
+const REOPEN_EVERY: Duration = Duration::from_secs(3);
 /// How long a member asks for a new id after others reported that it was set back, before it reopens its store. A
 /// majority that is available elects a leader much sooner.
 const SET_BACK_FOR: Duration = Duration::from_secs(5);
@@ -102,6 +106,7 @@ struct Supervisor {
     metrics: Arc<Metrics>,
     disk: Arc<DiskRoom>,
     phase: watch::Sender<Phase>,
+    pace: watch::Sender<u32>,
     stop: CancellationToken,
 }
 
@@ -122,7 +127,11 @@ pub async fn start(
         },
     });
     let stop = CancellationToken::new();
+    // Kept in a file, because a slow cluster may elect no leader at the default pace.
+    let kept = identity::read::<u32>(&directory.root().join(PACE_FILE)).ok().flatten();
+    let pace = watch::Sender::new(kept.unwrap_or(1).max(1));
     let supervisor = Supervisor {
+        pace: pace.clone(),
         disk: Arc::new(DiskRoom::new(&options.directory, options.disk_reserve_bytes)),
         directory,
         options: options.clone(),
@@ -149,6 +158,7 @@ pub async fn start(
             metrics,
             replication: runtime,
             phase,
+            pace,
             stop,
             supervisor: Mutex::new(Some(task)),
             lock: Mutex::new(Some(lock)),
@@ -196,15 +206,51 @@ impl Supervisor {
 
     async fn open(&self) -> Result<Arc<Member>, StartError> {
         let identity = self.identity().await?;
+        let options = NodeOptions {
+            timing: self.timing(),
+            ..self.options.clone()
+        };
         let member = Member::open(
             &self.directory,
             identity,
-            &self.options,
+            &options,
             &self.metrics,
             Arc::clone(&self.disk),
         )
         .await?;
         Ok(Arc::new(member))
+    }
+
+    fn timing(&self) -> Timing {
+        self.options.timing.at_pace(*self.pace.borrow())
+    }
+
+    /// Returns when the member has to reopen with another pace, which openraft reads only at its start. The leader is the
+    /// last to do so.
+    async fn until_pace_changes(&self, member: &Member) {
+        let mut pace = self.pace.subscribe();
+        loop {
+            while *member.timing() == self.timing() {
+                // This supervisor holds a sender.
+                let _ = pace.changed().await;
+            }
+            let membership = member.membership();
+            let before = membership
+                .nodes()
+                .filter(|(id, _)| member.leads() || **id < member.id());
+            tokio::time::sleep(REOPEN_EVERY * (1 + before.count() as u32)).await;
+            if *member.timing() != self.timing() {
+                break;
+            }
+        }
+        let pace = *pace.borrow();
+        tracing::info!(pace, "this member reopens with other timings");
+        if let Err(error) = identity::write(&self.directory.root().join(PACE_FILE), &pace) {
+            tracing::warn!(%error, "the next start begins at the former pace");
+        }
+        self.down(KvError::Unavailable {
+            reason: "it reopens with other timings".to_owned(),
+        });
     }
 
     /// Reads the identity from the directory, or obtains a new one in the way that the start option requests.
@@ -242,7 +288,7 @@ impl Supervisor {
         Ok(identity)
     }
 
-    /// Runs a member until it ends. Returns the reason, or `None` after a requested stop or a re-seed.
+    /// Runs a member until it ends. Returns the reason, or `None` after a requested stop, a re-seed or a change of pace.
     async fn serve(&self, member: Arc<Member>) -> Option<KvError> {
         let settling = tokio::spawn(join::settle(
             Arc::clone(&member),
@@ -252,6 +298,7 @@ impl Supervisor {
         self.phase.send_replace(Phase::Serving(Arc::clone(&member)));
         let ending = tokio::select! {
             () = self.stop.cancelled() => None,
+            () = self.until_pace_changes(&member) => None,
             ending = member.ended() => Some(ending),
         };
         settling.abort();

@@ -41,6 +41,18 @@ const MAX_DOUBLINGS: u32 = 4;
 pub const TAKE_UP_WITHIN: Duration = Duration::from_secs(30);
 
 impl Timing {
+    /// For slow disks and machines: appends and elections may take `pace` times as long.
+    #[must_use]
+    pub fn at_pace(self, pace: u32) -> Self {
+        Self {
+            heartbeat: self.heartbeat * pace,
+            lease: self.lease * pace,
+            stagger: self.stagger * pace,
+            vote_deadline: self.vote_deadline * pace,
+            ..self
+        }
+    }
+
     /// A duration after this many consecutive failed elections.
     pub fn after_failures(span: Duration, failures: u32) -> Duration {
         span * (1 << failures.min(MAX_DOUBLINGS))

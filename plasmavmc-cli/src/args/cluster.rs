@@ -241,6 +241,7 @@ pub enum ClusterCommand {
     #[command(
         after_help = "What is not given stays as it is. No VM is frozen or moved by the change itself.\n\nExamples:\n  \
                       plasmavmc cluster set-timings --failover-after 8s\n  \
+                      plasmavmc cluster set-timings --scale 4\n  \
                       plasmavmc cluster set-timings --heartbeat 500ms --freeze-after 2500ms --failover-after 4s"
     )]
     SetTimings(TimingsArgs),
@@ -292,6 +293,9 @@ pub struct SshKeysArgs {
 #[derive(Debug, Args)]
 #[group(required = true, multiple = true)]
 pub struct TimingsArgs {
+    /// For slow disks and small boards: make every timing this many times its default, those of the store too
+    #[arg(long, value_name = "N", value_parser = whole_number(1..=10_u32, 4), conflicts_with_all = ["heartbeat", "freeze_after", "failover_after"])]
+    pub scale: Option<u32>,
     /// Time between two heartbeats of a host
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub heartbeat: Option<Duration>,

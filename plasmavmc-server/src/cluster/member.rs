@@ -179,13 +179,9 @@ impl Starter {
 
     /// Starts the other parts.
     pub async fn run(&self, mut joined: Joined) -> Result<Running, MemberError> {
-        let stop_cache = CancellationToken::new();
-        let cache = {
-            let _control = self.control.enter();
-            Cache::start(Arc::clone(&joined.kv), stop_cache.clone())
-        };
+        let (stop_cache, stop_controller) = (CancellationToken::new(), CancellationToken::new());
+        let cache = self.cache(&joined, &stop_cache);
         joined.kv = Arc::new(KeepsNewer::new(joined.kv, cache.clone()));
-        let stop_controller = CancellationToken::new();
         let controller = self.controller(&joined, &cache, stop_controller.clone());
         let agent = match self.agent(&joined, &cache).await {
             Ok(agent) => agent,
@@ -255,6 +251,14 @@ impl Starter {
 }
 
 impl Starter {
+    fn cache(&self, joined: &Joined, stop: &CancellationToken) -> Cache {
+        let _control = self.control.enter();
+        let cache = Cache::start(Arc::clone(&joined.kv), stop.clone());
+        let pacing = super::timings::pace_store(cache.clone(), joined.node.clone());
+        task::spawn(stop.clone().run_until_cancelled_owned(pacing));
+        cache
+    }
+
     fn controller(&self, joined: &Joined, cache: &Cache, stop: CancellationToken) -> Controller {
         let node = joined.node.clone();
         let others = Others {

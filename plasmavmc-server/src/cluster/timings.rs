@@ -6,6 +6,7 @@
 //! Must never: store timings that do not fit each other, or change them while a host does not report the timings of its
 //! heartbeats.
 
+use chainfire::node::Node;
 use plasmavmc_core::terms;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::visible::seconds;
@@ -15,7 +16,7 @@ use plasmavmc_types::{Decision, Timings, TimingsFields};
 use super::records::settings;
 use crate::api::{ApiError, Backend, ClusterError};
 use crate::clock::wall_ms;
-use crate::store::{ClusterConfig, Key, Transaction};
+use crate::store::{Cache, ClusterConfig, Key, Transaction};
 
 /// The kind of the recorded decision.
 const KIND: &str = "timings";
@@ -45,6 +46,19 @@ pub async fn set(backend: &Backend, asked: &SetTimingsRequest) -> Result<SetTimi
         before: Some(shown(&before)),
         after: Some(shown(&after)),
     })
+}
+
+/// Passes the timings on to this server's member of the store, until the cache stops.
+pub async fn pace_store(cache: Cache, node: Node) {
+    let mut revision = cache.revision();
+    loop {
+        if let Ok(stored) = cache.read(settings) {
+            node.set_pace(stored.value.timings.store_pace());
+        }
+        if revision.changed().await.is_err() {
+            return;
+        }
+    }
 }
 
 /// Timings that are not given stay as they are.

@@ -2,7 +2,8 @@
 
 use crate::kv::{Consistency, Kv, Limits};
 use crate::node::membership::{self, MembershipError};
-use crate::node::{DirectoryError, Start, StartError};
+use crate::node::{DirectoryError, Phase, Start, StartError};
+use crate::raft::timing::Timing;
 use crate::state::Boundary;
 use crate::transport::Accepts;
 
@@ -245,4 +246,21 @@ async fn a_leader_without_a_quorum_confirms_no_address() {
     }
     let unconfirmed = membership::relocate(&leader, &request).await.unwrap_err();
     assert!(matches!(unconfirmed, MembershipError::UnderWay), "{unconfirmed}");
+}
+
+#[tokio::test]
+async fn a_member_takes_another_pace_and_keeps_it_across_starts() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = found(directory.path()).await;
+    let slow = Timing::default().at_pace(3);
+    node.set_pace(3);
+    let mut phase = node.phase();
+    let is_slow = |phase: &Phase| matches!(phase, Phase::Serving(member) if *member.timing() == slow);
+    let reopened = tokio::time::timeout(std::time::Duration::from_secs(30), phase.wait_for(is_slow));
+    assert!(reopened.await.is_ok_and(|phase| phase.is_ok()));
+    let options = node.options().clone();
+    node.shutdown().await;
+    let node = start_node(options).await;
+    assert_eq!(*serving(&node).await.timing(), slow);
+    node.shutdown().await;
 }
