@@ -14,6 +14,8 @@ use crate::visible::{self, HostState};
 
 /// A pool is low with less than this part free, until it has somewhat more again.
 const LOW_PERCENT: [u64; 2] = [15, 18];
+/// How the warning of a host begins whose KVM fails.
+pub const NO_KVM: &str = "KVM does not work";
 const CLOCK_OFF_MS: u64 = 30_000;
 
 /// All problems now. `clocks` says how far the clocks of other hosts are from this one's.
@@ -46,6 +48,9 @@ pub fn problems(
         let Some(facts) = host.heartbeat.as_ref().map(|heartbeat| &heartbeat.value.facts) else {
             continue;
         };
+        if let Some(warning) = facts.warnings.iter().find(|warning| warning.starts_with(NO_KVM)) {
+            add(format!("KVM on {name}"), LONG_MS, format!("host {name}: {warning}"));
+        }
         for (pool, place) in &facts.pool_places {
             let subject = format!("pool {pool} on {name}");
             if place.free_mb * 100 < place.size_mb * LOW_PERCENT[usize::from(open.contains_key(&subject))] {

@@ -299,6 +299,12 @@ pub struct HostFacts {
     pub warnings: Vec<String>,
 }
 
+impl HostFacts {
+    pub fn has_kvm(&self) -> bool {
+        self.accelerator.starts_with("kvm")
+    }
+}
+
 /// A heartbeat is written every second, so its size must be bounded.
 const MAX_FACTS: usize = 64;
 const MAX_FACT_BYTES: usize = 512;

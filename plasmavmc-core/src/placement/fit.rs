@@ -78,6 +78,7 @@ pub(super) enum Reason<'a> {
     NoCopy,
     KeptOn(String),
     SizeUnknown,
+    NoKvm,
     Memory { needs: u64, free: u64, of: u64 },
     Processors { needs: u32, free: u64, of: u32 },
     Pool(&'a PoolName),
@@ -100,6 +101,9 @@ impl fmt::Display for Reason<'_> {
             }
             Self::NoCopy => f.write_str("does not have all data of the VM's disks"),
             Self::KeptOn(host) => write!(f, "the disks that the VM takes over are on {host}"),
+            Self::NoKvm => {
+                f.write_str("has no KVM, unlike the VM's host; to allow that, make it a preferred host of the VM")
+            }
             Self::SizeUnknown => f.write_str("it has not said yet what it can carry"),
             Self::Memory { needs, free, of } => write!(f, "needs {needs} MB, {free} of {of} free"),
             Self::Processors { needs, free, of } => write!(f, "needs {needs} vcpus, {free} of {of} free"),
@@ -217,7 +221,7 @@ impl<'a> Asking<'a> {
         self.against(candidate, &mut |reason| {
             may &= !matches!(
                 reason,
-                Reason::BoundTo(_) | Reason::DataOn(..) | Reason::Pool(_) | Reason::Network(_)
+                Reason::BoundTo(_) | Reason::DataOn(..) | Reason::Pool(_) | Reason::Network(_) | Reason::NoKvm
             );
         });
         may
@@ -238,11 +242,28 @@ impl<'a> Asking<'a> {
             Some(heartbeat) => {
                 self.size_against(heartbeat, candidate.host, tell);
                 self.lacks(host.name(), heartbeat, tell);
+                if !heartbeat.facts.has_kvm() && self.needs_kvm_on(host.name()) {
+                    tell(Reason::NoKvm);
+                }
             }
             // The capacity of a host is known only from its heartbeats.
             None if candidate.closed.is_empty() => tell(Reason::SizeUnknown),
             None => {}
         }
+    }
+
+    /// A VM that has KVM is emulated only on hosts that it names.
+    fn needs_kvm_on(&self, host: &HostName) -> bool {
+        let affinity = &self.record.spec().affinity;
+        let placement = self
+            .view
+            .vms
+            .get(&self.record.id())
+            .and_then(|vm| vm.placement.as_ref());
+        let own = placement.and_then(|placed| self.view.hosts.get(&placed.value.host)?.heartbeat.as_ref());
+        own.is_some_and(|own| own.value.facts.has_kvm())
+            && !affinity.hosts.contains(host)
+            && !affinity.prefer_hosts.contains(host)
     }
 
     fn company_against(&self, host: &HostRecord, tell: &mut impl FnMut(Reason<'_>)) {

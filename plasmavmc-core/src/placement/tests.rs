@@ -294,6 +294,21 @@ fn a_vm_whose_data_lie_on_one_host_stays_there() {
 }
 
 #[test]
+fn a_vm_goes_from_kvm_to_emulation_only_if_it_names_the_host() {
+    let hosts = || {
+        let with = |name: &'static str| {
+            move |heartbeat: &mut plasmavmc_types::HeartbeatFields| name.clone_into(&mut heartbeat.facts.accelerator)
+        };
+        Cluster::default()
+            .with_host(1, with("tcg: too slow"))
+            .with_host(2, with("kvm: it ran"))
+    };
+    refused(&hosts().with_vm(1).placed(1, 2).silent(2, 60_000), "has no KVM");
+    let prefers = |fields: &mut VmSpecFields| fields.affinity.prefer_hosts = vec!["h1".parse().unwrap()];
+    check(&hosts().with_vm_of(1, prefers).placed(1, 2).silent(2, 60_000), 1);
+}
+
+#[test]
 fn without_hosts_that_is_what_is_said() {
     let cluster = Cluster::default().with_vm(1);
     assert_eq!(

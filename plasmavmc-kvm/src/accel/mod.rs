@@ -11,7 +11,9 @@
 //!                            `-------------+--> auto: TCG, with the reason;  kvm: refused, with the reason
 //! ```
 //!
-//! Must never choose KVM without a proof, run longer than its deadline, or keep a result beyond a reboot.
+//! A trial that failed is repeated after a growing pause. On a host where KVM has ever worked, `auto` does not fall back.
+//!
+//! Must never choose KVM without a proof, run longer than its deadline, or trust a success beyond a reboot.
 
 mod decision;
 mod firmware;
@@ -21,13 +23,15 @@ mod trial;
 
 use std::fs::OpenOptions;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 pub use decision::{Accelerator, Decision, Outcome, Refusal, Wanted, check_architecture, decide};
 pub use processor::processor;
 pub use trial::{DEADLINE, TrialError};
 
 const KVM_DEVICE: &str = "/dev/kvm";
+/// The extension of an empty file that says that KVM has run a guest on this host.
+const HAS_WORKED: &str = "kvm-has-worked";
 
 /// What to probe: this QEMU, with the options that the VM will be started with.
 #[derive(Debug, Clone, Copy)]
@@ -49,6 +53,8 @@ pub struct Verdict {
     pub took: Duration,
     /// No trial was run, because there has been one since this host booted.
     pub remembered: bool,
+    /// Guests are emulated although this host offers KVM, and nobody has asked for that.
+    pub is_fallback: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -57,17 +63,43 @@ pub enum AccelError {
     Refused(#[from] Refusal),
     #[error(transparent)]
     Trial(#[from] TrialError),
+    #[error("KVM has worked on this host, but now {0}. It is tried again; to emulate guests instead, set accel = tcg")]
+    Lost(String),
+}
+
+/// The last trial, and how many in a row have failed.
+#[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
+struct Tried {
+    outcome: Outcome,
+    failures: u32,
+    at: SystemTime,
+}
+
+impl Tried {
+    /// A failure may have been a moment of overload. The pause doubles from 15 s to about an hour.
+    fn is_due_again(&self, now: SystemTime) -> bool {
+        let Some(doublings) = self.failures.checked_sub(1) else {
+            return false;
+        };
+        let pause = Duration::from_secs(15 << doublings.min(8));
+        now.duration_since(self.at).map_or(true, |since| since >= pause)
+    }
 }
 
 /// Chooses the accelerator. The result of a trial is kept in the file `memory` until the host reboots.
 pub async fn probe(wanted: Wanted, question: Question<'_>, memory: &Path) -> Result<Verdict, AccelError> {
     let begun = Instant::now();
     check_architecture(std::env::consts::ARCH)?;
-    let (decision, remembered) = match decision::without_trial(wanted) {
-        Some(decision) => (decision, false),
+    let (decision, remembered, is_fallback) = match decision::without_trial(wanted) {
+        Some(decision) => (decision, false, false),
         None => {
             let (outcome, remembered) = outcome(question, memory).await?;
-            (decide(wanted, &outcome)?, remembered)
+            let has_worked = memory.with_extension(HAS_WORKED);
+            if outcome != Outcome::Ran && has_worked.exists() {
+                return Err(AccelError::Lost(outcome.sentence()));
+            }
+            let is_fallback = !matches!(outcome, Outcome::Ran | Outcome::NoDevice { .. });
+            (decide(wanted, &outcome)?, remembered, is_fallback)
         }
     };
     Ok(Verdict {
@@ -75,6 +107,7 @@ pub async fn probe(wanted: Wanted, question: Question<'_>, memory: &Path) -> Res
         reason: decision.reason,
         took: begun.elapsed(),
         remembered,
+        is_fallback,
     })
 }
 
@@ -86,14 +119,24 @@ async fn outcome(question: Question<'_>, memory: &Path) -> Result<(Outcome, bool
     }
     let key = remembered::Key::of(question.program, question.machine, question.cpu);
     let boot_and_key = remembered::boot_id().zip(key);
-    if let Some((boot_id, key)) = &boot_and_key
-        && let Some(outcome) = remembered::recall(memory, boot_id, key)
-    {
-        return Ok((outcome, true));
-    }
+    let recall = |(boot_id, key): &(String, _)| remembered::recall::<Tried>(memory, boot_id, key);
+    let failures = match boot_and_key.as_ref().and_then(recall) {
+        Some(tried) if !tried.is_due_again(SystemTime::now()) => return Ok((tried.outcome, true)),
+        tried => tried.map_or(0, |tried| tried.failures),
+    };
     let outcome = trial_with(Accelerator::Kvm, question).await?;
+    let has_run = outcome == Outcome::Ran;
+    let tried = Tried {
+        outcome: outcome.clone(),
+        failures: if has_run { 0 } else { failures + 1 },
+        at: SystemTime::now(),
+    };
+    let mark = |()| match has_run {
+        true => std::fs::write(memory.with_extension(HAS_WORKED), ""),
+        false => Ok(()),
+    };
     if let Some((boot_id, key)) = boot_and_key
-        && let Err(error) = remembered::remember(memory, &boot_id, key, outcome.clone())
+        && let Err(error) = remembered::remember(memory, &boot_id, key, tried).and_then(mark)
     {
         tracing::warn!(file = %memory.display(), %error, "the outcome of the KVM trial is not kept: the next start repeats it");
     }
@@ -104,4 +147,32 @@ async fn outcome(question: Question<'_>, memory: &Path) -> Result<(Outcome, bool
 /// which shows that a failure with KVM is caused by KVM.
 pub async fn trial_with(accelerator: Accelerator, question: Question<'_>) -> Result<Outcome, TrialError> {
     trial::run(question.program, accelerator, question.machine, question.cpu).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_failed_trial_is_repeated_and_ever_more_rarely() {
+        for (failures, after_s, is_due) in [
+            (0, 99_999, false),
+            (1, 14, false),
+            (1, 15, true),
+            (3, 59, false),
+            (99, 3840, true),
+        ] {
+            let at = SystemTime::UNIX_EPOCH;
+            let tried = Tried {
+                outcome: Outcome::Reset,
+                failures,
+                at,
+            };
+            assert_eq!(
+                tried.is_due_again(at + Duration::from_secs(after_s)),
+                is_due,
+                "{failures} {after_s}"
+            );
+        }
+    }
 }

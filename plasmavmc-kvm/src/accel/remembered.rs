@@ -1,7 +1,7 @@
 //! Remembers the outcomes of trials since this host booted.
 //!
 //! A trial takes up to two seconds, and its outcome changes only with the host, the boot, QEMU, the machine type or the
-//! CPU model: the key consists of all of these. After repairing KVM without a reboot, delete the file. If the file
+//! CPU model: the key consists of all of these. If the file
 //! cannot be read or written, the only consequence may be another trial.
 
 use std::io::Write;

@@ -1,7 +1,7 @@
 //! Runs the trial guest, with a deadline.
 //!
 //! ```text
-//!  spawned --status 85--------------------------> Ran
+//!  resumed --status 85--------------------------> Ran
 //!     |----status 43----------------------------> Miscomputed
 //!     |----status 0 (-no-reboot and a reset)----> Reset
 //!     |----any other end------------------------> QemuEnded
@@ -18,15 +18,18 @@ use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use tokio::io::AsyncReadExt;
-use tokio::process::{Child, Command};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::{Instant, timeout_at};
 
 use super::decision::{Accelerator, Outcome};
 use super::firmware;
 use crate::launcher::Launch;
 
-/// Even nested KVM takes much less than this; TCG needs 100 ms.
+/// For QEMU to get ready, which says nothing about the accelerator.
+const STARTS_WITHIN: Duration = Duration::from_secs(60);
+const RESUME: &[u8] = br#"{"execute":"qmp_capabilities"}{"execute":"cont"}"#;
+/// From the first instruction of the guest. Even nested KVM takes much less than this; TCG needs 100 ms.
 pub const DEADLINE: Duration = Duration::from_secs(2);
 /// How long to wait for a killed QEMU to exit. If the kernel is stuck in KVM, it exits later, without us waiting.
 const KILL_WITHIN: Duration = Duration::from_millis(200);
@@ -52,8 +55,8 @@ pub async fn run(program: &Path, accelerator: Accelerator, machine: &str, cpu: &
     let mut child = Command::new(program)
         .args(arguments(accelerator, machine, cpu, rom.path()))
         .env("LC_ALL", "C")
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .kill_on_drop(true)
         .launch()
@@ -62,6 +65,10 @@ pub async fn run(program: &Path, accelerator: Accelerator, machine: &str, cpu: &
             program: program.display().to_string(),
             source,
         })?;
+    // Both stay open until QEMU has ended.
+    let (mut input, mut output) = (child.stdin.take(), child.stdout.take().map(BufReader::new));
+    let resumed = timeout_at(Instant::now() + STARTS_WITHIN, resume(input.as_mut(), output.as_mut())).await;
+    resumed.map_err(|late| TrialError::Wait { source: late.into() })?;
     let Ok(ended) = timeout_at(Instant::now() + DEADLINE, finish(&mut child)).await else {
         child.start_kill().map_err(|source| TrialError::Wait { source })?;
         // Reaped here or, if the kernel delays its end, by the runtime later.
@@ -70,6 +77,14 @@ pub async fn run(program: &Path, accelerator: Accelerator, machine: &str, cpu: &
     };
     let (status, said) = ended.map_err(|source| TrialError::Wait { source })?;
     Ok(read_outcome(status, &said))
+}
+
+/// Returns when the guest executes, or QEMU has ended.
+async fn resume(input: Option<&mut ChildStdin>, output: Option<&mut BufReader<ChildStdout>>) -> Option<()> {
+    input?.write_all(RESUME).await.ok()?;
+    let mut lines = output?.lines();
+    while !lines.next_line().await.ok()??.contains("RESUME") {}
+    Some(())
 }
 
 /// The machine type and CPU model of the future VM, and nothing else that could prevent a guest from running.
@@ -82,6 +97,9 @@ fn arguments(accelerator: Accelerator, machine: &str, cpu: &str, rom: &Path) -> 
         "-display",
         "none",
         "-no-reboot",
+        "-S",
+        "-qmp",
+        "stdio",
         "-m",
         "16",
     ]

@@ -97,3 +97,36 @@ async fn tcg_is_given_without_starting_anything() {
     let missing = trial_with(Accelerator::Tcg, nowhere).await;
     assert!(matches!(missing, Err(TrialError::Start { .. })), "{missing:?}");
 }
+
+#[tokio::test]
+async fn the_start_of_qemu_does_not_count_against_the_guest() {
+    use std::os::unix::fs::PermissionsExt;
+    let directory = tempfile::tempdir().unwrap();
+    let (slow, usual) = (directory.path().join("qemu"), question("q35", "max"));
+    let script = format!(
+        "#!/bin/sh\nsleep {}\nexec {} \"$@\"\n",
+        DEADLINE.as_secs() + 1,
+        usual.program.display()
+    );
+    std::fs::write(&slow, script).unwrap();
+    std::fs::set_permissions(&slow, std::fs::Permissions::from_mode(0o755)).unwrap();
+    let outcome = trial_with(
+        Accelerator::Tcg,
+        Question {
+            program: &slow,
+            ..usual
+        },
+    )
+    .await;
+    assert_eq!(outcome.unwrap(), Outcome::Ran);
+}
+
+#[tokio::test]
+async fn a_host_where_kvm_has_worked_never_emulates_unasked() {
+    let directory = tempfile::tempdir().unwrap();
+    let memory = directory.path().join("accel.json");
+    std::fs::write(memory.with_extension("kvm-has-worked"), "").unwrap();
+    // No accelerator passes with this CPU.
+    let failed = probe(Wanted::Auto, question("pc", "qemu32"), &memory).await;
+    assert!(matches!(failed, Err(AccelError::Lost(_))), "{failed:?}");
+}

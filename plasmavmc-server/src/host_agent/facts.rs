@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use plasmavmc_core::alerts::NO_KVM;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_net::uplink;
 use plasmavmc_types::{
@@ -197,8 +198,17 @@ impl Inventory {
         };
         let verdict = match self.provisioner.accelerator_for(&spec).await {
             Ok(verdict) => verdict,
-            Err(error) => return (format!("none: {error}"), None),
+            Err(error) => {
+                warnings.push(format!("{NO_KVM}: {error}"));
+                return (format!("none: {error}"), None);
+            }
         };
+        if verdict.is_fallback {
+            warnings.push(format!(
+                "{NO_KVM}, so guests are slow; accel = tcg accepts that. {}",
+                verdict.reason
+            ));
+        }
         let processor = self.provisioner.processor(verdict.accelerator).await;
         if let Err(error) = &processor {
             warnings.push(format!(

@@ -164,6 +164,8 @@ pub enum StartError {
     Image(ImageError),
     #[error("the accelerator cannot be tried: {0}")]
     Trial(#[from] accel::TrialError),
+    #[error(transparent)]
+    KvmLost(accel::AccelError),
     #[error("{0}; it goes on when that answers")]
     Silent(#[from] Silence),
     #[error("what it needs was not ready within {} s", .within.as_secs())]
@@ -181,7 +183,7 @@ impl StartError {
             Self::Taps(error) => !matches!(error, TapError::Io { .. }),
             Self::Card { source, .. } => matches!(source, NetError::Missing { .. } | NetError::NotPermitted { .. }),
             Self::Claim(error) => error.is_final(),
-            Self::Pool(_) | Self::VolumeGone { .. } | Self::Image(_) | Self::Trial(_) => false,
+            Self::Pool(_) | Self::VolumeGone { .. } | Self::Image(_) | Self::Trial(_) | Self::KvmLost(_) => false,
             Self::Silent(_) | Self::NotReady { .. } | Self::Networks(_) | Self::Copy(_) | Self::Copies(_) => false,
             // QEMU may have opened its monitor briefly before it refused to start.
             Self::Machine(MachineError::EndedAtStart { said } | MachineError::Monitor { said, .. }) => is_refusal(said),
@@ -277,6 +279,7 @@ impl Provisioner {
         match accel::probe(self.config.accelerator, question, &memory).await {
             Ok(verdict) => Ok(verdict),
             Err(accel::AccelError::Refused(refused)) => Err(refused.into()),
+            Err(lost @ accel::AccelError::Lost(_)) => Err(StartError::KvmLost(lost)),
             Err(accel::AccelError::Trial(error)) => Err(error.into()),
         }
     }
