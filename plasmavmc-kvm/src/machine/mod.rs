@@ -129,6 +129,8 @@ mod patience {
     pub const DISK_COMMAND: Duration = Duration::from_secs(30);
     /// From the start of the process to QMP's greeting, on a busy host.
     pub const GREETING: Duration = Duration::from_secs(20);
+    /// The same for a QEMU that keeps making progress.
+    pub const SLOW_START: Duration = Duration::from_secs(300);
     /// A healthy guest agent responds within milliseconds.
     pub const AGENT: Duration = Duration::from_secs(3);
     /// QEMU exits within milliseconds after `quit`.

@@ -211,7 +211,7 @@ async fn connect_first(
     };
     let connected = tokio::select! {
         () = lifeline.ended() => None,
-        connected = await_monitor(&directory) => Some(connected),
+        connected = await_monitor(directory.path().join(file::QMP_SOCKET), held.pid) => Some(connected),
     };
     let said = last_words(&directory.path());
     let failure = match connected {
@@ -276,12 +276,26 @@ pub(super) async fn clear(directory: Arc<RuntimeDirectory>) {
     }
 }
 
-async fn await_monitor(directory: &RuntimeDirectory) -> Result<Reached, ConnectError> {
-    let path = directory.path().join(file::QMP_SOCKET);
+/// A QEMU that still makes progress is slow and not broken, and gets more time.
+async fn await_monitor(path: std::path::PathBuf, pid: i32) -> Result<Reached, ConnectError> {
+    let progress = || std::fs::read(format!("/proc/{pid}/schedstat")).ok();
+    let begun = Instant::now();
+    loop {
+        let (before, asked) = (progress(), Instant::now());
+        let reached = try_monitor(&path).await;
+        let is_slow = asked.elapsed() >= patience::GREETING && progress() != before;
+        match reached {
+            Err(_) if is_slow && begun.elapsed() < patience::SLOW_START => {}
+            reached => return reached,
+        }
+    }
+}
+
+async fn try_monitor(path: &std::path::Path) -> Result<Reached, ConnectError> {
     let deadline = Instant::now() + patience::GREETING;
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
-        match reach(&path, left).await {
+        match reach(path, left).await {
             // The socket does not exist yet, or QEMU does not listen yet.
             Err(ConnectError::Socket(_)) if Instant::now() < deadline => {
                 tokio::time::sleep(LOOK_FOR_MONITOR_EVERY).await;
@@ -427,4 +441,27 @@ fn adopt_process(
         monitor,
         state,
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_qemu_that_makes_progress_gets_more_time_to_start() {
+        let mut busy = std::process::Command::new("sh")
+            .args(["-c", "while :; do :; done"])
+            .spawn()
+            .unwrap();
+        let waited = async |pid| {
+            let begun = Instant::now();
+            assert!(await_monitor("/nonexistent/qmp".into(), pid).await.is_err());
+            begun.elapsed()
+        };
+        let for_busy = waited(busy.id().cast_signed()).await;
+        busy.kill().unwrap();
+        busy.wait().unwrap();
+        assert!(for_busy >= patience::GREETING * 2, "{for_busy:?}");
+        assert!(waited(busy.id().cast_signed()).await < patience::GREETING * 2);
+    }
 }
