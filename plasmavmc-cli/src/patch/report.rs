@@ -101,8 +101,9 @@ fn yes_or_no(is_so: bool) -> Cell {
 pub struct Planned {
     vm: String,
     order: usize,
-    updates: u32,
-    needs_reboot: bool,
+    /// Absent if the guest could not be asked.
+    updates: Option<u32>,
+    needs_reboot: Option<bool>,
     /// Why the VM would not be patched, or empty.
     forbidden: String,
 }
@@ -112,8 +113,8 @@ impl Planned {
         Self {
             vm: vm.to_owned(),
             order,
-            updates: 0,
-            needs_reboot: false,
+            updates: None,
+            needs_reboot: None,
             forbidden: why,
         }
     }
@@ -121,8 +122,8 @@ impl Planned {
     pub fn seen(vm: &str, order: usize, seen: &Seen) -> Self {
         let problem = lack_of_room(seen).filter(|_| seen.updates > 0);
         Self {
-            updates: seen.updates,
-            needs_reboot: seen.reboot != Reboot::No,
+            updates: Some(seen.updates),
+            needs_reboot: Some(seen.reboot != Reboot::No),
             ..Self::forbidden(vm, order, problem.unwrap_or_default())
         }
     }
@@ -134,8 +135,8 @@ pub fn plan_table(plan: &[Planned], colours: bool) -> String {
         table.row(vec![
             planned.vm.as_str().into(),
             Cell::number(planned.order),
-            Cell::number(planned.updates),
-            yes_or_no(planned.needs_reboot),
+            planned.updates.map_or_else(|| Cell::number("?"), Cell::number),
+            planned.needs_reboot.map_or_else(|| "?".into(), yes_or_no),
             Cell::toned(planned.forbidden.as_str(), Tone::Warning),
         ]);
     }
@@ -170,5 +171,12 @@ ci    not touched        0  no        -
 ";
         assert_eq!(table(&rows, false), expected.trim_matches('\n'));
         assert_eq!(rows[3].line(), "old: left out: is stopped");
+    }
+
+    #[test]
+    fn a_guest_that_could_not_be_asked_has_no_number_of_updates() {
+        let table = plan_table(&[Planned::forbidden("web", 1, "silent".to_owned())], false);
+        let row: Vec<&str> = table.lines().last().unwrap().split_whitespace().collect();
+        assert_eq!(row, ["web", "1", "?", "?", "silent"]);
     }
 }

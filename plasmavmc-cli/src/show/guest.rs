@@ -43,6 +43,9 @@ fn remedies(parts: &[GuestPart]) -> Vec<String> {
     lines
 }
 
+/// An answer that is younger came during the check.
+const JUST_NOW_MS: u64 = 4000;
+
 fn answered(health: &GuestHealth, now_ms: u64) -> String {
     match age(now_ms, health.checked_at_ms).as_str() {
         "" => "never since its server started".to_owned(),
@@ -57,6 +60,13 @@ pub fn channel_text(health: &GuestHealth, now_ms: u64) -> String {
         .parts
         .iter()
         .any(|part| part.name == "agent" && part.state() == State::Ok);
+    let agent = match answers {
+        true => "answers",
+        false if now_ms.saturating_sub(health.checked_at_ms) < JUST_NOW_MS => {
+            "has just answered, but not the whole check"
+        }
+        false => "does not answer",
+    };
     let mut detail = Detail::new();
     detail
         .line(
@@ -73,7 +83,7 @@ pub fn channel_text(health: &GuestHealth, now_ms: u64) -> String {
                 false => "not opened by any program",
             },
         )
-        .line("agent", if answers { "answers" } else { "does not answer" })
+        .line("agent", agent)
         .line("last answer", answered(health, now_ms))
         .line(
             "queue",

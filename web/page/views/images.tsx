@@ -81,16 +81,20 @@ export function Images() {
 }
 
 function FromAddress() {
-  const form = useForm({ name: '', url: '', format: `${ImageFormat.QCOW2}`, sha256: '' });
-  const formats = (['QCOW2', 'ISO', 'RAW', 'VMDK', 'VHDX', 'VDI'] as const).map(
-    (name) => [`${ImageFormat[name]}`, name.toLowerCase()] as const,
-  );
+  const form = useForm({ name: '', url: '', format: '', sha256: '' });
+  const known = ['QCOW2', 'ISO', 'RAW', 'VMDK', 'VHDX', 'VDI'] as const;
+  const ending = /\.(\w+)(\.(gz|xz|zst))?([?#].*)?$/.exec(form.values.url.trim())?.[1]?.toUpperCase();
+  const guessed = known.find((name) => name === ending) ?? 'QCOW2';
+  const formats = [
+    ['', `by the address: ${guessed.toLowerCase()}`] as const,
+    ...known.map((name) => [`${ImageFormat[name]}`, name.toLowerCase()] as const),
+  ];
   function send({ name, url, format, sha256 }: typeof form.values) {
     Mistakes.check({
       name: !name && 'Type a name.',
       url: !/^https?:\/\/./.test(url.trim()) && 'Type an address that begins with https://.',
     });
-    return api.images.pullImage({ name, url: url.trim(), format: Number(format), sha256: sha256.trim() });
+    return api.images.pullImage({ name, url: url.trim(), format: format ? Number(format) : ImageFormat[guessed], sha256: sha256.trim() });
   }
   return (
     <FormDialog title="Download an image" form={form} action="Download" send={send}>

@@ -49,6 +49,14 @@ async function follow(query: Query, signal: AbortSignal, each: (event: Event) =>
   }
 }
 
+/** Calls are stored in batches, later than they were made. An event without a time stays beside the one before it. */
+function newestFirst(events: Event[]): Event[] {
+  let lastMs = 0n;
+  const timed = events.map((event) => ({ event, atMs: (lastMs = event.atMs || lastMs) }));
+  timed.sort((one, other) => Number(one.atMs - other.atMs));
+  return timed.map(({ event }) => event).reverse();
+}
+
 export function Events(query: Query) {
   const [events, failure, filter] = [useSignal<Event[]>(), useSignal(''), useSignal('')];
   useEffect(() => {
@@ -56,7 +64,7 @@ export function Events(query: Query) {
     const unwanted = new AbortController();
     let [all, isNew] = [[] as Event[], false];
     const timer = setInterval(() => {
-      if (isNew) events.value = (all = all.slice(-KEPT)).toReversed();
+      if (isNew) events.value = newestFirst((all = all.slice(-KEPT)));
       isNew = false;
     }, DRAW_EVERY_MS);
     follow(

@@ -5,7 +5,7 @@ import { api, pause } from '../api';
 import { hosts, isUnderWay, rows } from '../cluster';
 import { lines, parseSize } from '../format';
 import type { Operation } from '../gen/operation_pb';
-import { Firmware } from '../gen/spec_pb';
+import { AgentPolicy, Firmware } from '../gen/spec_pb';
 import { Check, Field, Form, Mistakes, useForm } from '../parts/form';
 import { Waiting, useLoaded } from '../parts/load';
 import { Copy, Heading } from '../parts/show';
@@ -60,6 +60,8 @@ function requestFor(
     disks: [{ name: 'root', location, sizeMb: parseSize(size), image: isIso ? '' : image }],
     cdroms: isIso ? [{ name: 'cd0', iso: image }] : [],
     nics: [{ name: 'net0', network: { case: 'named', value: network } as const }],
+    // What is installed from an ISO has no agent, and has to be shut down all the same.
+    agent: isIso ? AgentPolicy.OPTIONAL : undefined,
     cloudInit: isIso ? undefined : { sshKeys: lines(keys) },
   };
 }
@@ -75,6 +77,7 @@ function commandFor(values: Values, isIso: boolean): string {
     ...changed.map((name) => flag(name, values[name])),
     values.network !== DEFAULTS.network && flag('nic', `network=${values.network}`),
     values.uefi && '--uefi',
+    isIso && flag('agent', 'optional'),
     ...Object.entries(parseLabels(values.labels)).map((label) => flag('label', label.join('='))),
     ...lines(isIso ? '' : values.keys).map((key) => flag('ssh-key', key)),
   ];
@@ -92,6 +95,7 @@ function fileFor(values: Values, isIso: boolean, isMissing: boolean): string {
     `nics:\n      net0: {named: ${values.network}}`,
     values.copies && `copies: ${values.copies}`,
     values.uefi && 'firmware: uefi',
+    isIso && 'agent: optional',
     lines(values.labels).length && `labels: ${JSON.stringify(labels)}`,
     keys.length && `cloud_init:\n      ssh_keys: ${JSON.stringify(keys)}`,
   ];
