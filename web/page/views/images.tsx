@@ -94,7 +94,12 @@ function FromAddress() {
       name: !name && 'Type a name.',
       url: !/^https?:\/\/./.test(url.trim()) && 'Type an address that begins with https://.',
     });
-    return api.images.pullImage({ name, url: url.trim(), format: format ? Number(format) : ImageFormat[guessed], sha256: sha256.trim() });
+    return api.images.pullImage({
+      name,
+      url: url.trim(),
+      format: format ? Number(format) : ImageFormat[guessed],
+      sha256: sha256.trim(),
+    });
   }
   return (
     <FormDialog title="Download an image" form={form} action="Download" send={send}>
