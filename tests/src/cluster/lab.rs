@@ -46,6 +46,15 @@ impl HostedCluster {
         Ok(cluster)
     }
 
+    /// The same, with pools that lose their page cache in a power cut, and can hang or fill up.
+    pub fn build_with_volatile_pools(size: usize) -> Result<Self> {
+        let cluster = Self::build_rebooting(size)?;
+        for host in 0..size {
+            cluster.lab[host].make_volatile(&cluster.dir(host).join("pools/default"))?;
+        }
+        Ok(cluster)
+    }
+
     /// The same, with disks of this kind.
     pub fn build_with(size: usize, disk: DiskPlan) -> Result<Self> {
         Ok(Self {
@@ -214,7 +223,8 @@ impl HostedCluster {
 
     /// The directory of a host's own pool, as the test sees it.
     pub fn own_pool(&self, host: usize) -> PathBuf {
-        self.dir_from_outside(host).join("pools/default")
+        let volatile = self.lab[host].volatile_from_outside();
+        volatile.unwrap_or_else(|| self.dir_from_outside(host).join("pools/default"))
     }
 
     pub fn dir_from_outside(&self, host: usize) -> PathBuf {

@@ -1,8 +1,8 @@
 //! The disks of hosts. They survive power cuts of their host, and are removed with the lab.
 //!
 //! A limited disk is a tmpfs in the lab's own mount namespace, so the machine's mounts are never touched. A power cut
-//! here only kills processes, so data that was written but not synced survives, on a tmpfs and on a real disk. To test
-//! whether data was synced, watch the system calls.
+//! here only kills processes, so data that was written but not synced survives, on a tmpfs and on a real disk, except in
+//! a directory that [`super::Host::make_volatile`] was called for.
 
 use std::fs::File;
 use std::io::{ErrorKind, Write};

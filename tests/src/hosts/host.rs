@@ -11,6 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::disk::Disk;
 use super::namespace::{Holder, Network, feed, spawn_in_pid_namespace};
 use super::process::Process;
+use super::volatile::Volatile;
 use super::{DiskPlan, LabError, Program, links};
 
 const NET: [u8; 3] = [10, 77, 0];
@@ -58,6 +59,7 @@ pub struct Host {
     logs: PathBuf,
     anchor_mounts: PathBuf,
     power: Mutex<Option<Power>>,
+    volatile: Mutex<Option<Volatile>>,
 }
 
 /// The parts that exist only while the host is on.
@@ -98,6 +100,7 @@ impl Host {
             logs,
             anchor_mounts: anchor.namespace("mnt"),
             power: Mutex::new(None),
+            volatile: Mutex::new(None),
         };
         let addresses = format!(
             "link set lo up\naddr add {}/24 dev eth0\naddr add {}/64 dev eth0 nodad\nlink set eth0 up\n",
@@ -160,6 +163,21 @@ impl Host {
     /// this machine.
     pub fn own_identity(&self) -> Result<(), LabError> {
         self.change_mounts(IDENTITY, format!("lab-4711-{}", self.index))
+    }
+
+    /// From now on, this directory is a file system of its own that loses in a power cut what was not synced.
+    pub fn make_volatile(&self, directory: &Path) -> Result<(), LabError> {
+        let volatile = Volatile::make(self.logs.join("volatile.img"), directory)?;
+        self.change_mounts(&volatile.script(), directory)?;
+        *self.volatile.lock() = Some(volatile);
+        Ok(())
+    }
+
+    /// That directory as the test sees it, while the host is on.
+    pub fn volatile_from_outside(&self) -> Option<PathBuf> {
+        let init = self.power.lock().as_ref()?.init;
+        let directory = self.volatile.lock().as_ref()?.directory.clone();
+        Some(format!("/proc/{init}/root{}", directory.display()).into())
     }
 
     /// Runs a script in the mount namespace of the host. It gets the argument as `$0`.
@@ -226,11 +244,24 @@ impl Host {
             init,
             processes: Vec::new(),
         });
-        Ok(())
+        drop(power);
+        let volatile = self.volatile.lock().clone();
+        volatile.map_or(Ok(()), |volatile| {
+            self.change_mounts(&volatile.script(), &volatile.directory)
+        })
     }
 
     /// Kills every process on the host at once, like a power cut. The disk stays.
     pub fn power_cut(&self) -> Result<(), LabError> {
+        let held = self.volatile_from_outside().map(|mounted| Volatile::hold(&mounted));
+        self.kill_all()?;
+        let volatile = self.volatile.lock().clone();
+        volatile
+            .zip(held)
+            .map_or(Ok(()), |(volatile, held)| volatile.lose_cache(held?))
+    }
+
+    fn kill_all(&self) -> Result<(), LabError> {
         let Some(mut power) = self.power.lock().take() else {
             return Ok(());
         };

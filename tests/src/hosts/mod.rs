@@ -27,6 +27,7 @@ mod lab;
 mod links;
 mod namespace;
 mod process;
+mod volatile;
 
 pub use directory::{KEEP_ENV, LastWill, OwnedDirectory};
 pub use disk::DiskPlan;

@@ -9,6 +9,7 @@ use anyhow::{Result, ensure};
 use plasmavmc_proto::api::{
     CreateVmRequest, DiskFormat, HaPolicy, Host, PauseVmRequest, ResumeVmRequest, Vm, host, vm::State,
 };
+use plasmavmc_tests::cluster::ha::layers::script;
 use plasmavmc_tests::cluster::ha::replicas::{
     Journal, PROTECTED_WITHIN, compare, daemons, file_of, hosts_of, in_sync, is_protected, journaling, until_protected,
 };
@@ -16,6 +17,8 @@ use plasmavmc_tests::cluster::ha::{Sampler, signal, until_elsewhere};
 use plasmavmc_tests::cluster::{Client, HostedCluster, bare, measured, pool_disk, until};
 use plasmavmc_tests::hosts::DiskPlan;
 use rustix::process::Signal;
+
+use super::snapshots::with;
 
 const WITNESS: usize = 2;
 
@@ -366,6 +369,26 @@ mod slow {
                 .filter(|name| name.ends_with(&id) && !name.starts_with('.'));
             ensure!(disks.count() == 2, "{files:?}");
             Ok(())
+        });
+    }
+
+    #[test]
+    fn a_guest_goes_on_while_the_disk_of_its_replica_hangs() {
+        with(HostedCluster::build_with_volatile_pools(3), async |cluster| {
+            let client = cluster.client(0)?;
+            let id = client.running(journaling("db", DiskFormat::Qcow2)?).await?.id;
+            let journal = Journal::of(cluster, &id);
+            let (_, replica) = hosts_of(cluster, &nothing_is_lost(cluster, &client, &id, &journal).await?)?;
+            journal.writes().await?;
+            journal.take_longest_pause();
+            let hang = r#"trap 'fsfreeze -u $POOL' EXIT; fsfreeze -f $POOL
+                soon bash -c "! plasmavmc vm get db | grep -E '^data +protected'""#;
+            script(cluster, replica, hang).await?;
+            journal.writes().await?;
+            let pause = journal.take_longest_pause();
+            println!("the guest stood still for {pause:.1?}");
+            ensure!(pause < Duration::from_secs(15), "{pause:?}");
+            nothing_is_lost(cluster, &client, &id, &journal).await.map(drop)
         });
     }
 

@@ -59,17 +59,20 @@ enum Fault {
 }
 
 /// What is quickly over comes more often.
-const FAULTS: [(Fault, u32); 11] = [
+const FAULTS: [(Fault, u32); 14] = [
     (Fault::OwnerServerKilled, 12),
     (Fault::ReplicaServerKilled, 3),
     (Fault::WorkersKilled, 3),
     (Fault::OfCopies(CopiesFault::QemuKilled), 4),
     (Fault::OfCopies(CopiesFault::DaemonKilled), 3),
-    (Fault::OfCopies(CopiesFault::OwnerPowerCut), 2),
+    (Fault::OfCopies(CopiesFault::OwnerPowerCut), 3),
     (Fault::OfCopies(CopiesFault::ReplicaPowerCut), 1),
     (Fault::OfCopies(CopiesFault::BothPowerCut), 1),
     (Fault::OfCopies(CopiesFault::DaemonStopped), 1),
     (Fault::OfCopies(CopiesFault::LinkCut), 1),
+    (Fault::OfCopies(CopiesFault::SlowLink), 1),
+    (Fault::OfCopies(CopiesFault::ReplicaDiskHangs), 1),
+    (Fault::OfCopies(CopiesFault::ReplicaDiskFull), 1),
     (Fault::OfCopies(CopiesFault::OfAnyHost), 1),
 ];
 
@@ -103,7 +106,7 @@ impl Report {
 
 pub fn run(options: &Options) -> Result<Report> {
     let began = Instant::now();
-    let cluster = HostedCluster::build_rebooting(HOSTS)?;
+    let cluster = HostedCluster::build_with_volatile_pools(HOSTS)?;
     let mut report = cluster.run(async || {
         cluster.form().await?;
         rage(&cluster, options).await

@@ -37,6 +37,9 @@ pub enum Fault {
     OwnerCutOff,
     ReplicaWriteErrors,
     OwnerWriteErrors,
+    ReplicaDiskHangs,
+    /// Half of the time, the replica then has to join again.
+    ReplicaDiskFull,
     /// The replica is lost, and one of these follows while it leaves or joins again.
     ServerKilledInJoin,
     DaemonKilledInJoin,
@@ -50,7 +53,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 22] = [
         Self::OwnerPowerCut,
         Self::ReplicaPowerCut,
         Self::BothPowerCut,
@@ -64,6 +67,8 @@ impl Fault {
         Self::OwnerCutOff,
         Self::ReplicaWriteErrors,
         Self::OwnerWriteErrors,
+        Self::ReplicaDiskHangs,
+        Self::ReplicaDiskFull,
         Self::ServerKilledInJoin,
         Self::DaemonKilledInJoin,
         Self::LeaderKilledInJoin,
@@ -77,7 +82,12 @@ impl Fault {
     pub fn is_of_replica(self) -> bool {
         matches!(
             self,
-            Self::ReplicaPowerCut | Self::DaemonKilled | Self::DaemonStopped | Self::ReplicaWriteErrors
+            Self::ReplicaPowerCut
+                | Self::DaemonKilled
+                | Self::DaemonStopped
+                | Self::ReplicaWriteErrors
+                | Self::ReplicaDiskHangs
+                | Self::ReplicaDiskFull
         )
     }
 }
@@ -94,21 +104,32 @@ const OF_ANY_HOST: [HostFault; 9] = [
     HostFault::ServerAndGuardKilled,
 ];
 
-/// A file to which every write fails, also through descriptors that are open.
-struct Immutable(PathBuf);
+/// A fault of a file or a file system. It ends when this is dropped.
+struct Broken {
+    path: PathBuf,
+    repair: &'static str,
+}
 
-impl Immutable {
-    fn make(file: PathBuf) -> Result<Self> {
-        let made = Command::new("chattr").arg("+i").arg(&file).output()?;
+impl Broken {
+    /// Every write to the file fails, also through descriptors that are open.
+    const IMMUTABLE: [&str; 2] = [r#"chattr +i "$0""#, r#"chattr -i "$0""#];
+    const FROZEN: [&str; 2] = [r#"fsfreeze -f "$0""#, r#"fsfreeze -u "$0""#];
+    const FULL: [&str; 2] = [
+        r#"fallocate -l 1T "$0/filler" || [ -s "$0/filler" ]"#,
+        r#"rm "$0/filler""#,
+    ];
+
+    fn make([harm, repair]: [&'static str; 2], path: PathBuf) -> Result<Self> {
+        let made = Command::new("sh").args(["-c", harm]).arg(&path).output()?;
         ensure!(made.status.success(), "{made:?}");
-        Ok(Self(file))
+        Ok(Self { path, repair })
     }
 }
 
-impl Drop for Immutable {
+impl Drop for Broken {
     fn drop(&mut self) {
-        // The removal of the lab reports a file that stays.
-        let _ = Command::new("chattr").arg("-i").arg(&self.0).output();
+        // If this fails, the guests stay unprotected, which is reported.
+        let _ = Command::new("sh").args(["-c", self.repair]).arg(&self.path).output();
     }
 }
 
@@ -165,15 +186,10 @@ impl Striker<'_> {
                 self.hold_for(500..10_000).await;
                 lab.heal()?;
             }
-            Fault::ReplicaWriteErrors | Fault::OwnerWriteErrors => {
-                let host = if fault == Fault::OwnerWriteErrors {
-                    owner
-                } else {
-                    replica
-                };
-                let _immutable = Immutable::make(file_of(cluster, host, vm))?;
-                self.hold_for(500..4000).await;
+            Fault::ReplicaWriteErrors | Fault::ReplicaDiskHangs | Fault::ReplicaDiskFull => {
+                self.strike_pool(fault, replica, vm).await?
             }
+            Fault::OwnerWriteErrors => self.strike_pool(fault, owner, vm).await?,
             Fault::StopAndStart => {
                 let client = cluster.client(owner)?;
                 client.stop(&vm.id, false).await?;
@@ -197,6 +213,23 @@ impl Striker<'_> {
                 self.strike_join(fault, owner, replica).await?;
             }
         }
+        Ok(())
+    }
+
+    async fn strike_pool(&mut self, fault: Fault, host: usize, vm: &Vm) -> Result<()> {
+        let pool = self.cluster.own_pool(host);
+        let (_broken, lasts_ms) = match fault {
+            Fault::ReplicaDiskHangs => (Broken::make(Broken::FROZEN, pool)?, 500..20_000),
+            Fault::ReplicaDiskFull => (Broken::make(Broken::FULL, pool)?, 500..8000),
+            _ => (
+                Broken::make(Broken::IMMUTABLE, file_of(self.cluster, host, vm))?,
+                500..4000,
+            ),
+        };
+        if fault == Fault::ReplicaDiskFull && self.random.random_bool(0.5) {
+            self.signal_daemons(host, Signal::KILL)?;
+        }
+        self.hold_for(lasts_ms).await;
         Ok(())
     }
 

@@ -71,7 +71,7 @@ struct Guest {
 
 pub fn run(options: &Options) -> Result<Report> {
     let began = Instant::now();
-    let cluster = HostedCluster::build_rebooting(HOSTS)?;
+    let cluster = HostedCluster::build_with_volatile_pools(HOSTS)?;
     let sampler = Sampler::start(cluster.lab().directory());
     let mut report = cluster.run(async || {
         cluster.form().await?;

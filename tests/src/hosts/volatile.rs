@@ -1,0 +1,72 @@
+//! A file system of a host that loses its page cache in a power cut, as a real one does: ext4 on a loop device.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use super::LabError;
+use super::namespace::feed;
+
+const SIZE_BYTES: u64 = 2 << 30;
+/// EXT4_IOC_SHUTDOWN, without a flush of data or journal. Debian always has Perl.
+const SHUT_DOWN: &str =
+    r#"open(my $file, "<", $ARGV[0]) or die $!; ioctl($file, 0x8004587D, my $how = pack("I", 2)) or die $!"#;
+const RELEASED_WITHIN: Duration = Duration::from_secs(30);
+/// A file to hold the file system by.
+const HANDLE: &str = ".volatile";
+
+#[derive(Debug, Clone)]
+pub(super) struct Volatile {
+    image: PathBuf,
+    /// Where it is mounted on its host.
+    pub directory: PathBuf,
+}
+
+impl Volatile {
+    pub fn make(image: PathBuf, directory: &Path) -> Result<Self, LabError> {
+        let made = File::create(&image).and_then(|file| file.set_len(SIZE_BYTES));
+        made.map_err(LabError::file(&image))?;
+        let mut mkfs = Command::new("mkfs.ext4");
+        mkfs.args(["-q", "-m", "0", "-N", "4096", "-E", "lazy_journal_init=1"])
+            .arg(&image);
+        feed(mkfs, "mkfs.ext4", "e2fsprogs", "")?;
+        let directory = directory.to_owned();
+        Ok(Self { image, directory })
+    }
+
+    /// Mounts it on `$0`.
+    pub fn script(&self) -> String {
+        let image = self.image.display();
+        format!(r#"mkdir -p "$0"; mount -o loop '{image}' "$0"; rm -rf "$0/lost+found"; : >"$0/{HANDLE}""#)
+    }
+
+    /// Keeps it mounted while its host dies, which would otherwise unmount it cleanly. `mounted`: as the test sees it.
+    pub fn hold(mounted: &Path) -> Result<File, LabError> {
+        File::open(mounted.join(HANDLE)).map_err(LabError::file(mounted))
+    }
+
+    /// Drops what was not synced, and returns when it can be mounted anew.
+    pub fn lose_cache(&self, held: File) -> Result<(), LabError> {
+        let mut perl = Command::new("perl");
+        let file = format!(
+            "/proc/{}/fd/{}",
+            std::process::id(),
+            std::os::fd::AsRawFd::as_raw_fd(&held)
+        );
+        perl.args(["-e", SHUT_DOWN, &file]);
+        feed(perl, "perl", "perl-base", "")?;
+        drop(held);
+        let begun = Instant::now();
+        while begun.elapsed() < RELEASED_WITHIN {
+            let listed = Command::new("losetup").arg("-j").arg(&self.image).output();
+            if listed.map_err(LabError::file(&self.image))?.stdout.is_empty() {
+                return Ok(());
+            }
+        }
+        Err(LabError::Late {
+            what: format!("the release of {}", self.image.display()),
+            waited: RELEASED_WITHIN,
+        })
+    }
+}
