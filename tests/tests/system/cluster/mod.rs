@@ -11,6 +11,7 @@ mod disk_full;
 mod disks;
 mod exposed;
 mod failover;
+mod floods;
 mod found_again;
 mod guests;
 mod hostile_disks;
