@@ -66,10 +66,17 @@ pub fn jobs_of(view: &ClusterView, vm: VmId) -> impl Iterator<Item = (&Job, &Dis
     })
 }
 
-/// The tags whose layers must not be merged away.
+/// The snapshots of a VM, and those that an undo would bring back. Some are both.
+pub fn restorable_snapshots(points: &RestorePoints) -> impl Iterator<Item = &Snapshot> {
+    let replaced = points.replaced.iter().flat_map(|replaced| &replaced.snapshots);
+    points.snapshots.iter().chain(replaced)
+}
+
+/// The tags whose layers must not be merged away. A half-merged layer still has its tag, so a tag that was given up must
+/// never be kept again.
 pub fn kept_tags(view: &ClusterView, vm: VmId) -> BTreeSet<String> {
     let points = of(view, vm);
-    let mut kept: BTreeSet<String> = points.snapshots.iter().flat_map(tags_of).collect();
+    let mut kept: BTreeSet<String> = restorable_snapshots(&points).flat_map(tags_of).collect();
     let backups = points.backups.iter();
     let backups = backups.filter(|(target, _)| view.backup_targets.contains_key(*target));
     kept.extend(backups.filter_map(|(_, state)| Some(tag(state.last.as_ref()?.job))));

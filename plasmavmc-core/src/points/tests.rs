@@ -191,15 +191,30 @@ fn a_job_does_not_start_a_vm_that_somebody_has_stopped_meanwhile() {
     assert!(order(stop, job) && order(stop, None) && !order(start, job));
 }
 
+fn replaced_with(snapshots: Vec<Snapshot>) -> ReplacedDisks {
+    ReplacedDisks {
+        job: operation_id(5),
+        at_ms: 1,
+        snapshots,
+    }
+}
+
+#[test]
+fn no_host_merges_a_snapshot_that_an_undo_would_bring_back() {
+    let mut cluster = with_disk(Cluster::of_hosts(1), 1, 1);
+    change(&mut cluster, 1, |points| {
+        points.replaced = Some(replaced_with(vec![snapshot(7, true)]))
+    });
+    let expected = BTreeSet::from([tag(operation_id(7)), replica_tag(operation_id(7))]);
+    assert_eq!(kept_tags(&cluster.view, vm_id(1)), expected);
+}
+
 #[test]
 fn replaced_disks_are_given_up_after_a_day() {
     let mut cluster = with_disk(Cluster::of_hosts(2), 1, 1);
-    let replaced = ReplacedDisks {
-        job: operation_id(5),
-        at_ms: 1,
-        snapshots: Vec::new(),
-    };
-    change(&mut cluster, 1, |points| points.replaced = Some(replaced));
+    change(&mut cluster, 1, |points| {
+        points.replaced = Some(replaced_with(Vec::new()))
+    });
     assert_eq!(expire_replaced(&cluster.view, host_id(1), ReplacedDisks::KEPT_MS), None);
     let expired = expire_replaced(&cluster.view, host_id(1), ReplacedDisks::KEPT_MS + 1).unwrap();
     assert!(expired.apply_to(&mut cluster.view, 900) && of(&cluster.view, vm_id(1)).replaced.is_none());
