@@ -18,7 +18,7 @@ use crate::args::{
 use crate::context::Context;
 use crate::failure::{Exit, Failure, subject_of};
 use crate::show::{age, backups_table, now_ms, plans_table, short_id, states_table, targets_table};
-use crate::vm::{confirm, current, reach, read_text};
+use crate::vm::{confirm, current, reach, read_text, snapshot};
 use crate::{password, progress};
 
 /// The name of the target of a cluster that is restored, unless another one is given.
@@ -184,6 +184,7 @@ async fn find(context: &Context, which: &WhichBackup) -> Result<(VmBackup, bool)
 async fn restore(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
     let (vm, (backup, exists)) = (&args.which.vm, find(context, &args.which).await?);
     if exists && args.new_name.is_none() && !args.yes {
+        snapshot::warn_of_undo(context, vm, &snapshot::all(context, vm).await?);
         confirm(&format!(
             "Replace the disks and snapshots of {vm} with it? (--as NAME would not.)"
         ))?;

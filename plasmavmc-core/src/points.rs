@@ -322,6 +322,7 @@ impl<'a> AtHome<'a> {
             points.replaced = Some(ReplacedDisks {
                 job,
                 at_ms: now_ms,
+                host: Some(self.host),
                 snapshots: std::mem::replace(&mut points.snapshots, snapshots),
             });
         });
@@ -434,6 +435,24 @@ pub fn expire_replaced(view: &ClusterView, host: HostId, now_ms: u64) -> Option<
     };
     let mut expired = view.vms.iter().filter(|(_, vm)| is_over(vm));
     expired.find_map(|(vm, _)| edit(view, *vm, |points| points.replaced = None))
+}
+
+/// Why deleting the snapshot with this index frees no space for now.
+pub fn why_space_stays(view: &ClusterView, vm: VmId, index: usize) -> Option<String> {
+    let points = of(view, vm);
+    let job = points.snapshots.get(index)?.job;
+    if restorable_snapshots(&points)
+        .filter(|snapshot| snapshot.job == job)
+        .count()
+        > 1
+    {
+        return Some(format!(
+            "snapshot {} needs its data: the space is freed when that is deleted, within a day at the latest",
+            ReplacedDisks::NAME
+        ));
+    }
+    (index + 1 == points.snapshots.len() && is_off(view.vms.get(&vm)?))
+        .then(|| "it was the newest snapshot, so its space is freed only when the VM runs again".to_owned())
 }
 
 /// A snapshot, with its place among those of its VM.

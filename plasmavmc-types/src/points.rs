@@ -34,6 +34,9 @@ pub struct ReplacedDisks {
     /// The job that replaced them. Its id names their directory.
     pub job: OperationId,
     pub at_ms: u64,
+    /// The host that has them. They do not move with the VM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<HostId>,
     /// The snapshots that they had.
     pub snapshots: Vec<Snapshot>,
 }

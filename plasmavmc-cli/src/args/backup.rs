@@ -36,6 +36,8 @@ pub enum SnapshotCommand {
         vm: String,
     },
     /// Take the disks back to a snapshot, and delete all later snapshots. A VM that runs is switched off and started again
+    ///
+    /// For a day, the snapshot 'undo' brings back the replaced disks. Another revert or restore deletes them.
     #[command(after_help = "Example:\n  plasmavmc vm snapshot revert web before-upgrade")]
     Revert {
         /// By id, vmid or name
@@ -119,6 +121,8 @@ pub enum BackupCommand {
     ///
     /// A VM that exists keeps its settings, gets the disks of the backup, and loses its snapshots. It runs on until the
     /// whole backup is read, and is then switched off and started again. A VM that was deleted is created as it was.
+    ///
+    /// For a day, 'vm snapshot revert VM undo' brings back the replaced disks. Another restore or revert deletes them.
     #[command(
         after_help = "Examples:\n  plasmavmc backup restore web\n  plasmavmc backup restore web --backup 1a2b3c4d --as web-yesterday --start"
     )]

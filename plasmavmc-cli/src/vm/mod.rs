@@ -18,7 +18,7 @@ mod power;
 mod proxy;
 mod screen;
 mod set;
-mod snapshot;
+pub mod snapshot;
 mod ssh;
 mod watch;
 

@@ -12,6 +12,8 @@ use crate::progress;
 use crate::show::{age, clock_time, now_ms, snapshots_table};
 
 const WAITS: WaitArgs = WaitArgs { no_wait: false };
+/// The name under which the disks before the last restore or revert are listed.
+const UNDO: &str = "undo";
 
 /// Such as `patch-20261226-093015`, in UTC.
 fn name_of_now(prefix: &str) -> String {
@@ -45,13 +47,24 @@ pub async fn before(context: &Context, vm: &str, command: &str) -> Result<(), Fa
     Ok(())
 }
 
-async fn all(context: &Context, vm: &str) -> Result<Vec<Snapshot>, Failure> {
+pub async fn all(context: &Context, vm: &str) -> Result<Vec<Snapshot>, Failure> {
     let request = ListSnapshotsRequest { id: vm.to_owned() };
     Ok(context
         .client
         .ask(&format!("list the snapshots of vm {vm}"), request)
         .await?
         .snapshots)
+}
+
+/// Only the last restore or revert can be undone.
+pub fn warn_of_undo(context: &Context, vm: &str, snapshots: &[Snapshot]) {
+    if let Some(undo) = snapshots.iter().find(|snapshot| snapshot.name == UNDO) {
+        context.screen.note(&format!(
+            "This deletes for good the disks that {vm} had before the restore or revert {} ago. To keep those instead of \
+             the current ones, first run: plasmavmc vm snapshot revert {vm} {UNDO}",
+            age(now_ms(), undo.created_at_ms)
+        ));
+    }
 }
 
 pub async fn run(context: &Context, command: SnapshotCommand) -> Result<(), Failure> {
@@ -70,7 +83,11 @@ pub async fn run(context: &Context, command: SnapshotCommand) -> Result<(), Fail
             screen.list(&snapshots, || snapshots_table(&snapshots, screen.colours, now_ms()))
         }
         SnapshotCommand::Revert { vm, name, yes } => {
-            let snapshots = if yes { Vec::new() } else { all(context, &vm).await? };
+            let mut snapshots = if yes { Vec::new() } else { all(context, &vm).await? };
+            if name != UNDO {
+                warn_of_undo(context, &vm, &snapshots);
+                snapshots.retain(|snapshot| snapshot.name != UNDO);
+            }
             let mut from = snapshots.iter().skip_while(|snapshot| snapshot.name != name);
             if let Some(snapshot) = from.next() {
                 let later: String = from.map(|later| format!(", and snapshot {}", later.name)).collect();
@@ -93,13 +110,15 @@ pub async fn run(context: &Context, command: SnapshotCommand) -> Result<(), Fail
                 id: vm.clone(),
                 snapshot: name.clone(),
             };
-            context
+            let deleted = context
                 .client
                 .ask(&format!("delete a snapshot of vm {vm}"), request)
                 .await?;
-            screen.note(&format!(
-                "snapshot {name} of {vm} is deleted; its space is freed in the background"
-            ));
+            let space = match deleted.warning.as_str() {
+                "" => "its space is freed in the background",
+                warning => warning,
+            };
+            screen.note(&format!("snapshot {name} of {vm} is deleted; {space}"));
             Ok(())
         }
     }

@@ -195,6 +195,7 @@ fn replaced_with(snapshots: Vec<Snapshot>) -> ReplacedDisks {
     ReplacedDisks {
         job: operation_id(5),
         at_ms: 1,
+        host: None,
         snapshots,
     }
 }
@@ -218,4 +219,19 @@ fn replaced_disks_are_given_up_after_a_day() {
     assert_eq!(expire_replaced(&cluster.view, host_id(1), ReplacedDisks::KEPT_MS), None);
     let expired = expire_replaced(&cluster.view, host_id(1), ReplacedDisks::KEPT_MS + 1).unwrap();
     assert!(expired.apply_to(&mut cluster.view, 900) && of(&cluster.view, vm_id(1)).replaced.is_none());
+}
+
+#[test]
+fn deleting_a_snapshot_says_why_its_space_is_not_freed() {
+    let mut running = with_disk(Cluster::of_hosts(1), 1, 1);
+    change(&mut running, 1, |points| {
+        points.snapshots = [6, 7, 8].map(|number| snapshot(number, false)).into();
+        points.replaced = Some(replaced_with(vec![snapshot(6, false)]));
+    });
+    let why = |cluster: &Cluster, index| why_space_stays(&cluster.view, vm_id(1), index);
+    assert!(why(&running, 0).unwrap().contains("snapshot undo needs its data"));
+    assert_eq!([why(&running, 1), why(&running, 2)], [None, None]);
+    let off = running.off(1).says(1, ObservedState::Stopped);
+    assert_eq!(why(&off, 1), None);
+    assert!(why(&off, 2).unwrap().contains("when the VM runs again"));
 }

@@ -61,7 +61,7 @@ pub async fn take(job: &Running, vm: VmId, name: &ShortName, description: &str) 
 
 pub async fn revert(job: &Running, vm: VmId, name: &ShortName) -> Result<String, ApiError> {
     if let Some(replaced) = job.backend().cache.read(|view| points::replaced(view, vm, name)) {
-        disks_of(&job.place)?.stage_undo(vm, job.id, replaced.job).await?;
+        disks_of(&job.place)?.stage_undo(vm, job.id, &replaced).await?;
         return replace_disks(job, vm, move |_| Ok(replaced.snapshots.clone())).await;
     }
     let (_, snapshot) = job.backend().cache.read(|view| points::find(view, vm, name))?;
@@ -197,12 +197,13 @@ impl SnapshotService for Api {
         let delete = |view: &ClusterView| {
             let vm = backend.find_vm(view, &request.id)?;
             if points::replaced(view, vm, &name).is_some() {
-                return Ok(points::edit(view, vm, |points| points.replaced = None));
+                return Ok((points::edit(view, vm, |points| points.replaced = None), None));
             }
             let (index, _) = points::find(view, vm, &name)?;
-            Ok(points::edit(view, vm, |points| drop(points.snapshots.remove(index))))
+            let write = points::edit(view, vm, |points| drop(points.snapshots.remove(index)));
+            Ok((write, points::why_space_stays(view, vm, index)))
         };
-        backend.change(delete).await?;
-        Ok(Response::new(DeleteSnapshotResponse {}))
+        let warning = backend.change_to(delete).await?.unwrap_or_default();
+        Ok(Response::new(DeleteSnapshotResponse { warning }))
     }
 }

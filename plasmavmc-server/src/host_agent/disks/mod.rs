@@ -56,6 +56,8 @@ pub enum DisksError {
     Unsteady,
     #[error("host {here} does not have this snapshot of disk {disk}: 'plasmavmc vm snapshot list' shows who has it")]
     NoLayer { here: String, disk: String },
+    #[error("the disks before the last restore or revert are on host {0}: migrate the VM there, and try again")]
+    ReplacedElsewhere(String),
     #[error("pool {0} {1}")]
     NoRoom(PoolName, String),
     #[error("{} exists: delete it with 'plasmavmc volume delete', or choose another name for the VM", .0.display())]

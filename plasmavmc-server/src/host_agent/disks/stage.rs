@@ -19,7 +19,7 @@ use plasmavmc_kvm::image::layers::{self, NEXT};
 use plasmavmc_kvm::image::size_for_people;
 use plasmavmc_kvm::layers::on_disk;
 use plasmavmc_storage::content::Writer;
-use plasmavmc_types::{Disk, OperationId, PoolName, Snapshot, VmId, VmSpec, Volume};
+use plasmavmc_types::{Disk, OperationId, PoolName, ReplacedDisks, Snapshot, VmId, VmSpec, Volume};
 
 use super::replaced::{self, REPLACED};
 use super::{Disks, DisksError, Place, own_disks, spec_of, tag_of};
@@ -201,14 +201,19 @@ impl Disks {
         Ok(on_disk(move || Ok(kept.filter(|kept| kept.is_dir()).collect())).await?)
     }
 
-    /// Prepares the files that the job `undone` has replaced.
-    pub async fn stage_undo(&self, vm: VmId, job: OperationId, undone: OperationId) -> Result<(), DisksError> {
+    /// Prepares the files that the last restore or revert has replaced.
+    pub async fn stage_undo(&self, vm: VmId, job: OperationId, undone: &ReplacedDisks) -> Result<(), DisksError> {
         let _turn = self.provisioner.turns.take(vm).await;
         let (spec, here) = self.cache().read(|view| (spec_of(view, vm), view.host_name(self.host)));
         let spec = spec?;
         Place::of(&self.provisioner, vm, &spec).await?;
-        let (kept, tag) = (self.replaced_here(vm, &spec, undone).await?, points::tag(job));
+        let (kept, tag) = (self.replaced_here(vm, &spec, undone.job).await?, points::tag(job));
         if kept.is_empty() {
+            if let Some(host) = undone.host.filter(|host| *host != self.host) {
+                return Err(DisksError::ReplacedElsewhere(
+                    self.cache().read(|view| view.host_name(host)),
+                ));
+            }
             let disk = own_disks(&spec)
                 .next()
                 .map(|disk| disk.name.to_string())
