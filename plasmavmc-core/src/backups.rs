@@ -397,4 +397,4 @@ pub fn coverage(view: &ClusterView, sees: impl Fn(VmId) -> bool) -> Coverage {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

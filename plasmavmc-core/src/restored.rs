@@ -18,12 +18,15 @@ use crate::backups::{OPEN_LABEL, TEST_LABEL};
 use crate::code::Code;
 use crate::lifecycle::{Rejection, refusal};
 use crate::placement::{Loads, Roll};
+use crate::points;
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
-use crate::view::{ClusterView, Heard, Stored};
+use crate::view::{ClusterView, Heard, Stored, VmView};
 
 /// Where the numbers of new VMs begin.
 const FIRST_NUMBER: u32 = 100;
+/// Bounds the size of the record of a VM that is restored again and again.
+const MAX_FORMER_IDS: usize = 32;
 
 /// What becomes of a VM in a backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -166,14 +169,21 @@ fn drop_unknown_hosts(view: &ClusterView, fields: &mut VmSpecFields, notes: &mut
     }
 }
 
+pub fn check_name_free(view: &ClusterView, name: &VmName) -> Result<(), Rejection> {
+    if view.names.contains_key(name) {
+        let message = format!("there is a VM {name} already: choose another name");
+        return Err(refusal(Code::FailedPrecondition, "VM_COLLIDES", message));
+    }
+    Ok(())
+}
+
 /// Refuses a new VM that collides with another one, or whose network is missing.
 pub fn check_free(view: &ClusterView, vm: VmId, spec: &VmSpec) -> Result<(), Rejection> {
     let name = &spec.name;
+    check_name_free(view, name)?;
     let is_missing = |nic: &&plasmavmc_types::Nic| matches!(&nic.network, NicNetwork::Named(name) if !view.networks.contains_key(name));
     let mut ports = spec.exposed_ports.iter().map(|exposed| exposed.port);
-    let message = if view.names.contains_key(name) {
-        format!("there is a VM {name} already: choose another name")
-    } else if view.vms.contains_key(&vm) {
+    let message = if view.vms.contains_key(&vm) {
         format!(
             "VM {} has the same id, {vm}, or is still being deleted",
             view.vm_name(vm)
@@ -222,8 +232,108 @@ pub fn number_for(view: &ClusterView, wanted: Option<VmNumber>) -> Option<VmNumb
         .find(|number| !view.numbers.contains_key(number))
 }
 
+/// The id by which the VM of a backup goes now.
+pub fn current_id(view: &ClusterView, saved: VmId) -> VmId {
+    let has_succeeded = |vm: &VmView| {
+        vm.points
+            .as_ref()
+            .is_some_and(|it| it.value.former_ids.contains(&saved))
+    };
+    let successors = view.vms.iter().filter(|(_, vm)| has_succeeded(vm));
+    let newest = successors.max_by_key(|(_, vm)| vm.record.as_ref().map(|record| record.value.created_at_ms()));
+    newest.map_or(saved, |(id, _)| *id)
+}
+
+/// A VM that a restore replaces with one that has a new id, because its host is dead or still deletes it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Predecessor {
+    pub id: VmId,
+    /// Its settings, unless it is deleted.
+    spec: Option<VmSpec>,
+    former_ids: Vec<VmId>,
+}
+
+impl Predecessor {
+    pub fn of(view: &ClusterView, id: VmId) -> Self {
+        let record = view.vms.get(&id).and_then(|vm| vm.record.as_ref());
+        let record = record.filter(|record| !record.value.is_deleted());
+        Self {
+            id,
+            spec: record.map(|record| record.value.spec().clone()),
+            former_ids: points::of(view, id).former_ids,
+        }
+    }
+
+    /// Its current settings, as after any other restore. Only the disks are those of the backup, followed by newer ones,
+    /// which [`adapted`] reports as left out.
+    pub fn settings(&self, saved: &VmSpec) -> Result<VmSpec, Invalid> {
+        let Some(current) = &self.spec else {
+            return Ok(saved.clone());
+        };
+        current.edit(|fields| {
+            let is_saved = |disk: &Disk| {
+                saved
+                    .disks
+                    .iter()
+                    .any(|it| it.name == disk.name || it.location == disk.location)
+            };
+            let is_renamed = |disk: &&Disk| is_saved(disk) && saved.disks.iter().all(|it| it.name != disk.name);
+            for renamed in fields.disks.iter().filter(is_renamed) {
+                fields.boot_order.retain(|name| *name != renamed.name);
+            }
+            let newer = fields.disks.iter().filter(|disk| !is_saved(disk));
+            fields.disks = saved.disks.iter().chain(newer).cloned().collect();
+        })
+    }
+
+    /// Makes the rules of other VMs, backup plans and environments refer to the successor.
+    fn hand_over(&self, view: &ClusterView, successor: VmId, mut write: Transaction) -> Result<Transaction, Invalid> {
+        let renew = |id: &mut VmId| {
+            if *id == self.id {
+                *id = successor;
+            }
+        };
+        let records = view.vms.values().filter_map(|vm| vm.record.as_ref());
+        for record in records.filter(|record| !record.value.is_deleted()) {
+            let spec = record.value.spec().edit(|fields| {
+                fields
+                    .depends_on
+                    .iter_mut()
+                    .for_each(|dependency| renew(&mut dependency.vm));
+                fields.affinity.vms_mut().for_each(renew);
+            })?;
+            if spec != *record.value.spec() {
+                write = write.expect(Key::VmRecord(record.value.id()), record.revision);
+                write = write.put(record.value.with_spec(spec)?);
+            }
+        }
+        for (name, stored) in &view.backup_plans {
+            let mut plan = stored.value.clone();
+            plan.vm_ids.values_mut().for_each(renew);
+            if plan != stored.value {
+                write = write.expect(Key::BackupPlan(name.clone()), stored.revision);
+                write = write.put(Entry::BackupPlan(name.clone(), plan));
+            }
+        }
+        for (name, stored) in &view.environments {
+            let environment = stored.value.with_vm_ids(renew);
+            if environment != stored.value {
+                write = write
+                    .expect(Key::Environment(name.clone()), stored.revision)
+                    .put(environment);
+            }
+        }
+        Ok(write)
+    }
+}
+
 /// Creates a VM on the host on which `job` has prepared its disks.
-pub fn create(view: &ClusterView, record: VmRecord, host: HostId, job: OperationId) -> Result<Transaction, Invalid> {
+pub fn create(
+    view: &ClusterView,
+    record: VmRecord,
+    (host, job): (HostId, OperationId),
+    predecessor: Option<&Predecessor>,
+) -> Result<Transaction, Invalid> {
     let vm = record.id();
     let placement = Placement::first_in(view.settings().recovery.generation, host).unwrap_or(Placement::first(host));
     let claim = VmStatus::claim(placement.incarnation, false, AttemptId::from_uuid(job.as_uuid()))?;
@@ -233,11 +343,17 @@ pub fn create(view: &ClusterView, record: VmRecord, host: HostId, job: Operation
         since_ms: record.created_at_ms(),
         ..claim.into()
     })?;
-    let points = RestorePoints {
+    let mut points = RestorePoints {
         replacing: Some(job),
         ..RestorePoints::default()
     };
-    let write = Transaction::new()
+    let mut write = Transaction::new();
+    if let Some(old) = predecessor {
+        let forgotten = (old.former_ids.len() + 1).saturating_sub(MAX_FORMER_IDS);
+        points.former_ids = old.former_ids.iter().copied().chain([old.id]).skip(forgotten).collect();
+        write = old.hand_over(view, vm, write)?;
+    }
+    let write = write
         .expect(Key::Session(host), view.revision_of(&Key::Session(host)))
         .create_vm(record)
         .create(Entry::Placement(vm, placement))

@@ -19,6 +19,28 @@ pub struct Environment {
     pub applied_by: String,
 }
 
+impl Environment {
+    /// The same environment after `change` was applied to every id of a VM in it.
+    #[must_use]
+    pub fn with_vm_ids(&self, change: impl Fn(&mut VmId)) -> Self {
+        let objects = self.objects.iter().cloned().map(|mut object| {
+            if let EnvironmentObject::Vm { id, .. } = &mut object {
+                change(id);
+            }
+            object
+        });
+        let scripts = self.scripts.iter().cloned().map(|mut script| {
+            change(&mut script.vm);
+            script
+        });
+        Self {
+            objects: objects.collect(),
+            scripts: scripts.collect(),
+            ..self.clone()
+        }
+    }
+}
+
 /// An object that an environment has created. They are deleted in this order, because VMs use the others.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

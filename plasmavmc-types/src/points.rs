@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{HostId, OperationId, ShortName, Volume};
+use crate::{HostId, OperationId, ShortName, VmId, Volume};
 
 /// What is stored about the snapshots and backups of one VM.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -23,6 +23,9 @@ pub struct RestorePoints {
     /// What the last restore or revert has replaced. It is kept for a day.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replaced: Option<ReplacedDisks>,
+    /// The ids that this VM had before it was restored under a new one, oldest first. Their backups are its own.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub former_ids: Vec<VmId>,
     /// Why hosts cannot merge the layers that nobody keeps.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub merge_problems: BTreeMap<HostId, String>,

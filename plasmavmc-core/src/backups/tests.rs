@@ -13,7 +13,7 @@ const HOUR_MS: u64 = 3_600_000;
 const TODAY_MS: u64 = 20_000 * DAY_MS;
 
 /// Every day at two, tested once a week.
-fn plan() -> BackupPlan {
+pub fn plan() -> BackupPlan {
     BackupPlan {
         target: name("nas"),
         vms: Vec::new(),

@@ -71,6 +71,14 @@ impl Affinity {
         }
     }
 
+    /// The VMs of all rules.
+    pub fn vms_mut(&mut self) -> impl Iterator<Item = &mut VmId> {
+        let required = self.apart_from.iter_mut().chain(&mut self.together_with);
+        required
+            .chain(&mut self.prefer_apart_from)
+            .chain(&mut self.prefer_together_with)
+    }
+
     /// The lists of VMs, with their names.
     pub(crate) fn vms(&self) -> [(&'static str, &[VmId]); 4] {
         [

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use plasmavmc_core::problem::{BySubject, Problem};
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::{backups, points};
+use plasmavmc_core::{backups, points, restored};
 use plasmavmc_proto::api::backup_service_server::BackupService;
 use plasmavmc_proto::api::{
     self, AddBackupTargetRequest, AddBackupTargetResponse, BackupSettings, CheckBackupTargetRequest,
@@ -185,10 +185,11 @@ async fn expire(job: &Running, vm: VmId, target: &ShortName, plan: Option<&Short
 pub async fn list(backend: &Backend, target: &str) -> Result<(ShortName, Vec<Backup>), ApiError> {
     backend.catch_up().await?;
     let (name, target) = backend.cache.read(|view| targets::find(view, target))?;
-    Ok((
-        name,
-        Worker::start(&target.repository, Ask::List).await?.backups().await?,
-    ))
+    let mut backups = Worker::start(&target.repository, Ask::List).await?.backups().await?;
+    for backup in &mut backups {
+        backup.vm = backend.cache.read(|view| restored::current_id(view, backup.vm));
+    }
+    Ok((name, backups))
 }
 
 fn states_of(view: &ClusterView, record: &VmRecord, problems: &BySubject<Problem>) -> Vec<api::BackupState> {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::lifecycle::refuse_protected;
 use plasmavmc_core::points::{self, AtHome};
-use plasmavmc_core::restored::{self, Purpose};
+use plasmavmc_core::restored::{self, Predecessor, Purpose};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::{self, RestoreBackupRequest};
 use plasmavmc_storage::backup::{BackupError, Frame, Request, Saved, Worker};
@@ -52,7 +52,8 @@ async fn open(backend: &Backend, target: &ShortName, id: &str, with_disks: bool)
     }
     let id = id.to_owned();
     let mut reader = Worker::start(&targets::repository(backend, target)?, Request::Read { id, with_disks }).await?;
-    let saved = reader.saved().await?;
+    let mut saved = reader.saved().await?;
+    saved.backup.vm = backend.cache.read(|view| restored::current_id(view, saved.backup.vm));
     Ok((reader, saved))
 }
 
@@ -74,6 +75,8 @@ struct NewVm<'a> {
     id: VmId,
     name: &'a VmName,
     purpose: Purpose,
+    /// The VM whose place it takes.
+    predecessor: Option<&'a Predecessor>,
     /// Whether its disks and drives may use images of the cluster.
     uses_images: bool,
 }
@@ -84,14 +87,19 @@ impl<'a> NewVm<'a> {
             id,
             name,
             purpose,
+            predecessor: None,
             uses_images: true,
         }
+    }
+
+    fn after(self, predecessor: Option<&'a Predecessor>) -> Self {
+        Self { predecessor, ..self }
     }
 
     /// The VM that a backup gives in this cluster, and what is different about it.
     fn record(self, view: &ClusterView, saved: &Saved) -> Result<(VmRecord, Vec<String>), ApiError> {
         let mut view = Cow::Borrowed(view);
-        if let Some(record) = self.predecessor(&view, saved) {
+        if let Some(record) = self.to_delete(&view) {
             refuse_protected(record.spec())?;
             let (deletion, revision) = (Transaction::new().put(record.delete()?), view.revision);
             deletion.apply_to(view.to_mut(), revision);
@@ -99,9 +107,14 @@ impl<'a> NewVm<'a> {
         if !self.uses_images {
             view.to_mut().images.clear();
         }
+        restored::check_name_free(&view, self.name)?;
         let old = settings::record_in(saved)?;
+        let spec = match self.predecessor {
+            Some(predecessor) => predecessor.settings(old.spec())?,
+            None => old.spec().clone(),
+        };
         let disks: BTreeSet<String> = saved.sizes.keys().cloned().collect();
-        let adapted = restored::adapted(&view, (old.spec(), &disks), (self.id, self.name), self.purpose)?;
+        let adapted = restored::adapted(&view, (&spec, &disks), (self.id, self.name), self.purpose)?;
         let number = (self.purpose == Purpose::Same).then_some(old.number());
         let record = new_record(&view, self.id, adapted.spec, number)?;
         let is_temporary = matches!(self.purpose, Purpose::Test | Purpose::Open);
@@ -112,9 +125,9 @@ impl<'a> NewVm<'a> {
     }
 
     /// The VM that has to be deleted, because this one gets its name and addresses.
-    fn predecessor<'v>(self, view: &'v ClusterView, saved: &Saved) -> Option<&'v VmRecord> {
-        let record = &view.vms.get(&saved.backup.vm)?.record.as_ref()?.value;
-        (self.purpose == Purpose::Same && record.id() != self.id && !record.is_deleted()).then_some(record)
+    fn to_delete(self, view: &ClusterView) -> Option<&VmRecord> {
+        let record = &view.vms.get(&self.predecessor?.id)?.record.as_ref()?.value;
+        (!record.is_deleted()).then_some(record)
     }
 }
 
@@ -180,7 +193,10 @@ pub async fn begin(backend: &Backend, mut request: RestoreBackupRequest) -> Resu
                 succeeds,
             },
         };
-        let (record, _) = NewVm::new((vm, &name), purpose).record(view, &saved)?;
+        let predecessor = succeeds.then(|| Predecessor::of(view, old_id));
+        let (record, _) = NewVm::new((vm, &name), purpose)
+            .after(predecessor.as_ref())
+            .record(view, &saved)?;
         let only = (!request.host.is_empty())
             .then(|| find_host(view, &request.host))
             .transpose()?;
@@ -207,17 +223,8 @@ fn check_replaceable(
         );
         return Err(refused(Code::FailedPrecondition, "VM_EXISTS", message));
     }
-    let host = view
-        .vms
-        .get(&old.id())
-        .and_then(|vm| vm.placement.as_ref())
-        .map(|placement| placement.value.host);
-    let session = host.and_then(|host| view.hosts.get(&host)?.session.as_ref());
-    let host = host.map(|host| view.host_name(host)).unwrap_or_default();
-    let (reason, message) = match (
-        session.is_some_and(|session| session.value.is_open()),
-        request.host_is_dead,
-    ) {
+    let (host, is_online) = host_of(view, old.id());
+    let (reason, message) = match (is_online, request.host_is_dead) {
         (true, true) => (
             "HOST_ALIVE",
             format!("host {host}, which has VM {name}, is online: leave out --host-is-dead"),
@@ -232,6 +239,30 @@ fn check_replaceable(
         _ => return Ok(()),
     };
     Err(refused(Code::FailedPrecondition, reason, message))
+}
+
+/// The name of the host of a VM, and whether it is online.
+fn host_of(view: &ClusterView, vm: VmId) -> (String, bool) {
+    let host = view.vms.get(&vm).and_then(|vm| Some(vm.placement.as_ref()?.value.host));
+    let session = host.and_then(|host| view.hosts.get(&host)?.session.as_ref());
+    let name = host.map(|host| view.host_name(host)).unwrap_or_default();
+    (name, session.is_some_and(|session| session.value.is_open()))
+}
+
+/// Deletes the VM of a dead host. Reading a backup may have taken hours, so the host may be back.
+async fn delete_predecessor(backend: &Backend, old: VmId) -> Result<(), ApiError> {
+    backend.catch_up().await?;
+    if let (host, true) = backend.cache.read(|view| host_of(view, old)) {
+        let message = format!("host {host} has come back during the restore, so its VM stays as it is");
+        return Err(refused(Code::FailedPrecondition, "HOST_ALIVE", message));
+    }
+    let deletion = Order {
+        force_delete: true,
+        // They are newer than the backup, should their host come back.
+        keep_disks: true,
+        ..Order::new(old.to_string(), OperationKind::Delete, false, 0)
+    };
+    jobs::order_as_admin(backend, deletion).await
 }
 
 /// Writes the disks and the small files of a backup beside those of a VM.
@@ -342,11 +373,19 @@ pub async fn start_again(backend: &Backend, vm: VmId, job: OperationId) -> Resul
 pub async fn create(
     job: &Running,
     start: bool,
+    predecessor: Option<&Predecessor>,
     record: impl Fn(&ClusterView) -> Result<VmRecord, ApiError> + Send + Sync,
 ) -> Result<(), ApiError> {
     let (backend, vm) = (job.backend(), job.backend().cache.read(&record)?.id());
-    job.commit(|view| Ok(restored::create(view, record(view)?, backend.host, job.id)?))
-        .await?;
+    job.commit(|view| {
+        Ok(restored::create(
+            view,
+            record(view)?,
+            (backend.host, job.id),
+            predecessor,
+        )?)
+    })
+    .await?;
     disks_of(&job.place)?.finish_replacement(vm).await?;
     if start {
         order(backend, vm, OperationKind::Start, None).await
@@ -369,14 +408,8 @@ async fn recreate(
     vm.uses_images = disks_of(&job.place)?.fetch_images(with_images.spec()).await.is_ok();
     let (first, notes) = backend.cache.read(|view| vm.record(view, saved))?;
     stage(job, opened, (vm.id, first.spec())).await?;
-    if let Some(old) = backend.cache.read(|view| vm.predecessor(view, saved).map(VmRecord::id)) {
-        let deletion = Order {
-            force_delete: true,
-            // They are newer than the backup, should their host come back.
-            keep_disks: true,
-            ..Order::new(old.to_string(), OperationKind::Delete, false, 0)
-        };
-        jobs::order_as_admin(backend, deletion).await?;
+    if let Some(old) = backend.cache.read(|view| vm.to_delete(view).map(VmRecord::id)) {
+        delete_predecessor(backend, old).await?;
     }
     // Addresses and numbers may have been taken meanwhile. The disks have to be those that were written.
     let record = |view: &ClusterView| {
@@ -385,7 +418,7 @@ async fn recreate(
             .then_some(record)
             .ok_or_else(|| DisksError::Unsteady.into())
     };
-    create(job, start, record).await.map(|()| notes)
+    create(job, start, vm.predecessor, record).await.map(|()| notes)
 }
 
 pub async fn anew(
@@ -401,7 +434,9 @@ pub async fn anew(
     } else {
         Purpose::Copy
     };
-    let mut told = recreate(job, (reader, &saved), NewVm::new(vm, purpose), start).await?;
+    let predecessor = succeeds.then(|| job.backend().cache.read(|view| Predecessor::of(view, saved.backup.vm)));
+    let new = NewVm::new(vm, purpose).after(predecessor.as_ref());
+    let mut told = recreate(job, (reader, &saved), new, start).await?;
     told.insert(0, if start { "the VM starts" } else { "the VM stays off" }.to_owned());
     Ok(told.join("; "))
 }

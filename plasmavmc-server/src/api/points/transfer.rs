@@ -172,7 +172,7 @@ async fn receive(
             .then_some(record)
             .ok_or_else(|| DisksError::Unsteady.into())
     };
-    create(job, start, record).await?;
+    create(job, start, None, record).await?;
     Ok(format!("{} received", mib(received_bytes)))
 }
 

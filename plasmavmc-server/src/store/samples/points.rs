@@ -51,6 +51,7 @@ pub fn of_vm() -> RestorePoints {
         replacing: Some(job),
         stopped_by: Some(job),
         replaced: None,
+        former_ids: Vec::new(),
         merge_problems: [].into(),
     }
 }

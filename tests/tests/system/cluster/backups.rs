@@ -114,14 +114,17 @@ mod slow {
             let prepare = format!(
                 "plasmavmc backup target add nas $LAB/nas; echo base >base.raw; truncate -s 8M base.raw; plasmavmc image import base.raw
                  plasmavmc vm create web --prefer-host {} --memory 64M --vcpus 1 --agent none --copies 1 --disk image=base,size=8M
-                 plasmavmc backup create web; refuses 'is online' plasmavmc backup restore web --host-is-dead",
+                 plasmavmc backup create web; refuses 'is online' plasmavmc backup restore web --host-is-dead
+                 plasmavmc vm update web --name shop --label team=blue
+                 plasmavmc vm create front --memory 64M --vcpus 1 --agent none --depends-on shop --stopped",
                 cluster.name(2)
             );
             script(cluster, 2, &prepare).await?;
             cluster.lab()[2].power_cut()?;
-            let restore = "soon refuses host-is-dead plasmavmc --timeout 5s backup restore web
-                 plasmavmc backup restore web --host-is-dead; plasmavmc vm export web out; says base head -c4 out/*.raw
-                 plasmavmc vm start web";
+            let restore = "soon refuses host-is-dead plasmavmc --timeout 5s backup restore shop
+                 plasmavmc backup restore shop --host-is-dead; plasmavmc vm export shop out; says base head -c4 out/*.raw
+                 says team=blue plasmavmc vm get shop; says 'stays off' plasmavmc backup restore shop
+                 plasmavmc vm start shop; plasmavmc vm update front --memory 96M";
             script(cluster, 0, restore).await.map(drop)
         });
     }
