@@ -5,12 +5,14 @@ use std::num::NonZeroU32;
 use std::time::Duration;
 
 use plasmavmc_types::{
-    BackupFailure, BackupPlan, BackupState, Disk, DiskWork, HostId, LastBackup, OperationId, RepositoryWork, ShortName,
-    Task, VmId, VmName, VmRecord,
+    BackupFailure, BackupPlan, BackupState, Disk, DiskWork, HostId, Job, LastBackup, OperationId, RepositoryWork,
+    ShortName, Task, VmId, VmName, VmRecord,
 };
 
 use crate::points::{self, AtHome};
 use crate::problem::{BySubject, LONG_MS, Problem, SHORT_MS};
+use crate::stored::{Entry, Key};
+use crate::transaction::Transaction;
 use crate::view::ClusterView;
 
 /// The label of a VM that exists only to boot a backup. Its value is the VM's id, which is also that of the job.
@@ -81,6 +83,33 @@ pub fn named_vms(view: &ClusterView, plan: &BackupPlan) -> Vec<VmName> {
         own.into_iter().chain(renamed)
     };
     plan.vms.iter().flat_map(current).collect()
+}
+
+/// Keeps a VM that gets another name in the plans that know it only by its current one.
+pub fn follow_rename(view: &ClusterView, record: &VmRecord, new_name: &VmName, mut write: Transaction) -> Transaction {
+    let (vm, name) = (record.id(), &record.spec().name);
+    for (plan_name, stored) in view.backup_plans.iter().filter(|_| name != new_name) {
+        let mut plan = stored.value.clone();
+        if !plan.vms.contains(name) || plan.vm_ids.values().any(|id| *id == vm) {
+            continue;
+        }
+        let earlier = plan.vm_ids.get(name).and_then(|id| view.vms.get(id)?.record.as_ref());
+        // The name may still stand for the VM that had it first.
+        let key = if earlier.is_some_and(|earlier| !earlier.value.is_deleted()) {
+            new_name
+        } else {
+            name
+        };
+        if !plan.vms.contains(key) {
+            plan.vms.push(key.clone());
+        } else if key == new_name {
+            continue;
+        }
+        plan.vm_ids.insert(key.clone(), vm);
+        write = write.expect(Key::BackupPlan(plan_name.clone()), stored.revision);
+        write = write.put(Entry::BackupPlan(plan_name.clone(), plan));
+    }
+    write
 }
 
 /// When the latest backup of a plan became due. `utc_offset_s` is that of its time zone.
@@ -321,11 +350,21 @@ fn overdue(
     // A VM gets its disks at its first start. An old VM may have come into the plan just now.
     let status = view.vms.get(&record.id()).and_then(|vm| vm.status.as_ref());
     let has_data = status.is_some_and(|status| !status.value.volumes.is_empty());
-    let is_first_under_way = state.failure.is_none()
-        && points::jobs_of(view, record.id())
-            .any(|(job, work)| matches!(work, DiskWork::Backup { .. }) && !is_late(job.created_at_ms));
+    // A host backs up few VMs at a time, and first those without a backup.
+    let host = AtHome::of(view, record.id()).ok().map(|home| home.host);
+    let is_backing_up = |job: &Job| {
+        let is_backup = matches!(
+            job.task,
+            Task::Disks {
+                work: DiskWork::Backup { .. },
+                ..
+            }
+        );
+        is_backup && Some(job.host) == host && !job.is_ended() && !is_late(job.created_at_ms)
+    };
+    let is_queued = state.failure.is_none() && view.jobs.values().any(|job| is_backing_up(&job.value));
     let since_ms = record.created_at_ms().max(plan.created_at_ms.unwrap_or(0));
-    (has_data && !is_first_under_way && is_late(since_ms)).then(|| format!("Plan {name} has made none yet"))
+    (has_data && !is_queued && is_late(since_ms)).then(|| format!("Plan {name} has made none yet"))
 }
 
 /// What is known to keep a VM from being backed up.

@@ -5,7 +5,7 @@ use plasmavmc_types::{BackupTarget, BootedBackup, Keep, OperationState, Reposito
 
 use super::*;
 use crate::points::tests::{change, disk, name, with_disk, with_work};
-use crate::samples::{Cluster, host_id, operation_id};
+use crate::samples::{Cluster, host_id, operation_id, vm_id};
 use crate::stored::Entry;
 
 const HOUR_MS: u64 = 3_600_000;
@@ -212,7 +212,7 @@ fn a_renamed_vm_stays_in_its_plan_and_a_missing_one_is_reported() {
     let [old, gone]: [VmName; 2] = ["old", "gone"].map(|name| name.parse().unwrap());
     let named = BackupPlan {
         vms: vec![old.clone(), gone],
-        vm_ids: [(old, crate::samples::vm_id(1))].into(),
+        vm_ids: [(old, vm_id(1))].into(),
         ..plan()
     };
     cluster.view.put(Entry::BackupPlan(name("nightly"), named), 2);
@@ -237,4 +237,48 @@ fn each_target_is_pruned_daily_and_checked_weekly() {
     assert_eq!([work(&view, 0), work(&view, 1)], [None, Some("prune")]);
     view.backup_targets.get_mut(&name("nas")).unwrap().value.is_append_only = true;
     assert_eq!([work(&view, 6), work(&view, 7)], [None, Some("check")]);
+}
+
+#[test]
+fn a_vm_that_has_taken_over_the_name_in_a_plan_stays_in_it_when_it_is_renamed() {
+    let [name_now, next]: [VmName; 2] = ["vm1", "next"].map(|name| name.parse().unwrap());
+    // The VM that had the name first is renamed, or gone.
+    for (first, is_vm2_covered) in [(2, true), (7, false)] {
+        let mut view = planned().view;
+        let named = BackupPlan {
+            vms: vec![name_now.clone()],
+            vm_ids: [(name_now.clone(), vm_id(first))].into(),
+            ..plan()
+        };
+        view.put(Entry::BackupPlan(name("nightly"), named), 2);
+        let record = view.vm_records().next().unwrap().clone();
+        let renamed = record.with_spec(record.spec().edit(|fields| fields.name = next.clone()).unwrap());
+        let write = Transaction::new().change_vm(&record, renamed.unwrap());
+        assert!(follow_rename(&view, &record, &next, write).apply_to(&mut view, 900));
+        let covered = view.vm_records().map(|record| !plans_of(&view, record).is_empty());
+        assert_eq!(covered.collect::<Vec<_>>(), [true, is_vm2_covered]);
+    }
+}
+
+#[test]
+fn a_vm_that_waits_for_its_first_backup_behind_another_one_is_not_overdue() {
+    let is_overdue = |cluster: &Cluster| {
+        let told = told(cluster, crate::samples::NOW_MS + 40 * HOUR_MS);
+        told.iter().any(|text| text.contains("VM vm2 to nas is overdue"))
+    };
+    let behind_one_of = |hours: u64| {
+        planned().with_job(1, 1, |job| {
+            let work = DiskWork::Backup {
+                target: name("nas"),
+                plan: None,
+            };
+            job.task = Task::Disks {
+                vm: vm_id(1),
+                name: "vm1".parse().unwrap(),
+                work,
+            };
+            job.created_at_ms = crate::samples::NOW_MS + (40 - hours) * HOUR_MS;
+        })
+    };
+    assert!(is_overdue(&planned()) && !is_overdue(&behind_one_of(1)) && is_overdue(&behind_one_of(31)));
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use plasmavmc_core::addresses::{refuse_change, with_addresses};
+use plasmavmc_core::backups;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::copies::record;
 use plasmavmc_core::devices::Difference;
@@ -149,6 +150,9 @@ async fn updated(
         } else {
             record = record.with_spec(spec.clone())?;
             write = charged(backend, vm, &spec, write.change_vm(&seen.value, record.clone()))?;
+            write = backend
+                .cache
+                .read(|view| backups::follow_rename(view, &seen.value, &spec.name, write));
         }
         let write = asked.note(write, vm, None);
         match failpoint::UPDATE.around(commit(&*backend.kv, write)).await {
