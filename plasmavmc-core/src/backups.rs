@@ -51,15 +51,48 @@ pub fn is_worth_saving(record: &VmRecord) -> bool {
 
 /// The temporary VMs that this host has to delete.
 pub fn expired_vms(view: &ClusterView, host: HostId, now_ms: u64) -> Vec<VmId> {
-    let is_left = |record: &&VmRecord| {
-        let (vm, job) = (record.id(), OperationId::from_uuid(record.id().as_uuid()));
-        let has_ended = view.jobs.get(&job).is_none_or(|job| job.value.is_ended());
-        let is_old = now_ms.saturating_sub(record.created_at_ms()) >= DAY_MS;
-        let has = |label| is_marked(record, label);
-        let is_here = view.vms.get(&vm).is_some_and(|vm| vm.concerns(host));
-        is_here && !record.is_deleted() && (has_ended && has(TEST_LABEL) || is_old && has(OPEN_LABEL))
+    let is_here = |record: &&VmRecord| view.vms.get(&record.id()).is_some_and(|vm| vm.concerns(host));
+    let expired = view.vm_records().filter(|record| is_expired(view, record, now_ms));
+    expired.filter(is_here).map(VmRecord::id).collect()
+}
+
+fn is_expired(view: &ClusterView, record: &VmRecord, now_ms: u64) -> bool {
+    let job = OperationId::from_uuid(record.id().as_uuid());
+    let has_ended = view.jobs.get(&job).is_none_or(|job| job.value.is_ended());
+    let is_old = now_ms.saturating_sub(record.created_at_ms()) >= DAY_MS;
+    !record.is_deleted() && (has_ended && is_marked(record, TEST_LABEL) || is_old && is_marked(record, OPEN_LABEL))
+}
+
+/// What should have been deleted a while ago, whatever the cause.
+fn leftovers(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
+    let earlier_ms = now_ms.saturating_sub(LONG_MS);
+    let leftover = |record: &VmRecord| {
+        let (vm, name) = (record.id(), &record.spec().name);
+        let test = view.jobs.get(&OperationId::from_uuid(vm.as_uuid()));
+        let replaced = points::of(view, vm).replaced.filter(|_| !record.is_deleted());
+        let text = if is_expired(view, record, earlier_ms)
+            && test.is_none_or(|job| job.value.updated_at_ms < earlier_ms)
+        {
+            format!(
+                "temporary VM {name} has expired, and its host has not deleted it: 'plasmavmc vm delete {name} --force'"
+            )
+        } else if replaced.is_some_and(|replaced| replaced.is_expired(earlier_ms)) {
+            format!(
+                "the replaced disks of VM {name} have expired, and its host has not deleted them: 'plasmavmc vm snapshot \
+                 delete {name} undo'"
+            )
+        } else {
+            return None;
+        };
+        Some((
+            format!("leftover {vm}"),
+            Problem {
+                text,
+                after_ms: SHORT_MS,
+            },
+        ))
     };
-    view.vm_records().filter(is_left).map(VmRecord::id).collect()
+    view.vm_records().filter_map(leftover).collect()
 }
 
 /// The plans of a VM, with their names. Each makes and keeps its own backups.
@@ -248,7 +281,7 @@ pub fn is_in_use(view: &ClusterView, name: &ShortName) -> bool {
 
 /// What people have to know, by subject.
 pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
-    let mut found = BySubject::new();
+    let mut found = leftovers(view, now_ms);
     let mut add =
         |subject: String, after_ms: u64, text: String| drop(found.insert(subject, Problem { text, after_ms }));
     for (name, target) in &view.backup_targets {

@@ -430,8 +430,7 @@ pub fn replaced(view: &ClusterView, vm: VmId, name: &ShortName) -> Option<Replac
 pub fn expire_replaced(view: &ClusterView, host: HostId, now_ms: u64) -> Option<Transaction> {
     let is_over = |vm: &VmView| {
         let replaced = vm.points.as_ref().and_then(|points| points.value.replaced.as_ref());
-        vm.concerns(host)
-            && replaced.is_some_and(|replaced| now_ms.saturating_sub(replaced.at_ms) >= ReplacedDisks::KEPT_MS)
+        vm.concerns(host) && replaced.is_some_and(|replaced| replaced.is_expired(now_ms))
     };
     let mut expired = view.vms.iter().filter(|(_, vm)| is_over(vm));
     expired.find_map(|(vm, _)| edit(view, *vm, |points| points.replaced = None))

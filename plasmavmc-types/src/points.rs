@@ -48,6 +48,10 @@ impl ReplacedDisks {
     /// Their name among the snapshots.
     pub const NAME: &str = "undo";
     pub const KEPT_MS: u64 = 24 * 3_600_000;
+
+    pub fn is_expired(&self, now_ms: u64) -> bool {
+        now_ms.saturating_sub(self.at_ms) >= Self::KEPT_MS
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

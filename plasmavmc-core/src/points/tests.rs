@@ -217,6 +217,14 @@ fn replaced_disks_are_given_up_after_a_day() {
         points.replaced = Some(replaced_with(Vec::new()))
     });
     assert_eq!(expire_replaced(&cluster.view, host_id(1), ReplacedDisks::KEPT_MS), None);
+    let problems = |now_ms| crate::backups::problems(&cluster.view, now_ms).len();
+    assert_eq!(
+        [
+            problems(ReplacedDisks::KEPT_MS + 1),
+            problems(ReplacedDisks::KEPT_MS + 1 + LONG_MS)
+        ],
+        [0, 1]
+    );
     let expired = expire_replaced(&cluster.view, host_id(1), ReplacedDisks::KEPT_MS + 1).unwrap();
     assert!(expired.apply_to(&mut cluster.view, 900) && of(&cluster.view, vm_id(1)).replaced.is_none());
 }

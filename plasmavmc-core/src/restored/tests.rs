@@ -77,7 +77,10 @@ fn the_vm_of_a_test_goes_with_its_job_and_an_opened_backup_after_a_day() {
         let now_ms = record.created_at_ms() + hours * 3_600_000;
         let write = create(&view, record, (host_id(1), operation_id(1)), None).unwrap();
         assert!(write.apply_to(&mut view, 900));
-        crate::backups::expired_vms(&view, host_id(1), now_ms) == [vm_id(9)]
+        let is_deleted = crate::backups::expired_vms(&view, host_id(1), now_ms) == [vm_id(9)];
+        let is_reported = !crate::backups::problems(&view, now_ms + crate::problem::LONG_MS).is_empty();
+        assert_eq!(is_reported, is_deleted, "if it is still there later");
+        is_deleted
     };
     assert!(is_deleted(Purpose::Test, 0) && is_deleted(Purpose::Open, 24));
     assert!(!is_deleted(Purpose::Open, 23) && !is_deleted(Purpose::Copy, 24));

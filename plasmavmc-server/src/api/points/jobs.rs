@@ -193,6 +193,7 @@ pub async fn keep_working(place: Arc<Member>) {
                     tracing::debug!(%vm, %error, "it is not started again yet");
                 }
             }
+            // What is not deleted in time becomes a problem in the status.
             let expire = |view: &ClusterView| points::expire_replaced(view, backend.host, wall_ms());
             if backend.cache.read(expire).is_some()
                 && let Err(error) = backend.change(|view| Ok(expire(view))).await
