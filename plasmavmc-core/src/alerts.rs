@@ -14,8 +14,6 @@ use crate::visible::{self, HostState};
 
 /// A pool is low with less than this part free, until it has somewhat more again.
 const LOW_PERCENT: [u64; 2] = [15, 18];
-/// How the warning of a host begins whose KVM fails.
-pub const NO_KVM: &str = "KVM does not work";
 const CLOCK_OFF_MS: u64 = 30_000;
 
 /// All problems now. `clocks` says how far the clocks of other hosts are from this one's.
@@ -48,7 +46,7 @@ pub fn problems(
         let Some(facts) = host.heartbeat.as_ref().map(|heartbeat| &heartbeat.value.facts) else {
             continue;
         };
-        if let Some(warning) = facts.warnings.iter().find(|warning| warning.starts_with(NO_KVM)) {
+        if let Some(warning) = &facts.kvm_problem {
             add(format!("KVM on {name}"), LONG_MS, format!("host {name}: {warning}"));
         }
         for (pool, place) in &facts.pool_places {
@@ -202,5 +200,19 @@ mod tests {
         assert_eq!(at(30, Some("6 free")), None);
         assert_eq!(at(31, None).unwrap(), r#"[] ["7 free"]"#);
         assert_eq!(at(50, None), None);
+    }
+
+    #[test]
+    fn a_host_whose_kvm_does_not_work_is_a_problem() {
+        let broken = |heartbeat: &mut plasmavmc_types::HeartbeatFields| {
+            heartbeat.facts.kvm_problem = Some("no /dev/kvm".to_owned())
+        };
+        let cluster = crate::samples::Cluster::of_hosts(1).with_host(2, broken);
+        let found = problems(&cluster.view, &cluster.heard, &BTreeMap::new(), &BySubject::new(), 0);
+        let found: Vec<&str> = found.values().map(|problem| problem.text.as_str()).collect();
+        assert!(
+            matches!(found[..], [text] if text.ends_with("no /dev/kvm")),
+            "{found:?}"
+        );
     }
 }

@@ -292,6 +292,9 @@ pub struct HostFacts {
     pub files: Vec<PathBuf>,
     /// `kvm` or `tcg`, with the reason.
     pub accelerator: String,
+    /// Why KVM does not work, unless the host is set to emulate.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kvm_problem: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub processor: Option<Processor>,
     pub version: String,
@@ -328,6 +331,10 @@ impl HostFacts {
             });
         };
         require_short("facts.accelerator".to_owned(), &self.accelerator);
+        require_short(
+            "facts.kvm_problem".to_owned(),
+            self.kvm_problem.as_deref().unwrap_or_default(),
+        );
         require_short("facts.version".to_owned(), &self.version);
         for (index, file) in self.files.iter().enumerate() {
             require_short(format!("facts.files[{index}]"), &file.to_string_lossy());

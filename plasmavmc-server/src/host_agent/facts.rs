@@ -10,12 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use plasmavmc_core::alerts::NO_KVM;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_net::uplink;
 use plasmavmc_types::{
-    BridgeName, Capacity, HostFacts, HostId, PoolId, PoolName, Processor, VmName, VmSpec, VmSpecFields,
-    is_made_by_people,
+    BridgeName, Capacity, HostFacts, HostId, PoolId, PoolName, VmName, VmSpec, VmSpecFields, is_made_by_people,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -191,31 +189,33 @@ impl Inventory {
         present
     }
 
-    /// The accelerator with its reason, and what guests can get with it.
-    async fn look_at_processor(&self, warnings: &mut Vec<String>) -> (String, Option<Processor>) {
-        let Some(spec) = usual_vm() else {
-            return (String::new(), None);
-        };
-        let verdict = match self.provisioner.accelerator_for(&spec).await {
-            Ok(verdict) => verdict,
+    /// Facts that contain only the accelerator, and what guests can get with it.
+    async fn look_at_processor(&self, warnings: &mut Vec<String>) -> HostFacts {
+        let mut facts = HostFacts::default();
+        let Some(spec) = usual_vm() else { return facts };
+        match self.provisioner.accelerator_for(&spec).await {
             Err(error) => {
-                warnings.push(format!("{NO_KVM}: {error}"));
-                return (format!("none: {error}"), None);
+                facts.accelerator = cut(&format!("none: {error}"));
+                facts.kvm_problem = Some(cut(&format!("KVM does not work: {error}")));
             }
-        };
-        if verdict.is_fallback {
-            warnings.push(format!(
-                "{NO_KVM}, so guests are slow; accel = tcg accepts that. {}",
-                verdict.reason
-            ));
+            Ok(verdict) => {
+                facts.accelerator = cut(&format!("{}: {}", verdict.accelerator, verdict.reason));
+                facts.kvm_problem = verdict.is_fallback.then(|| {
+                    cut(&format!(
+                        "KVM does not work, so guests are slow; accel = tcg accepts that. {}",
+                        verdict.reason
+                    ))
+                });
+                match self.provisioner.processor(verdict.accelerator).await {
+                    Ok(processor) => facts.processor = Some(processor),
+                    Err(error) => warnings.push(format!(
+                        "its CPU models are not known, so VMs may not be able to migrate: {error}"
+                    )),
+                }
+            }
         }
-        let processor = self.provisioner.processor(verdict.accelerator).await;
-        if let Err(error) = &processor {
-            warnings.push(format!(
-                "its CPU models are not known, so VMs may not be able to migrate: {error}"
-            ));
-        }
-        (format!("{}: {}", verdict.accelerator, verdict.reason), processor.ok())
+        warnings.extend(facts.kvm_problem.clone());
+        facts
     }
 
     async fn probe(&mut self) -> bool {
@@ -231,7 +231,12 @@ impl Inventory {
         all_warnings.extend(self.probes.warnings());
         all_warnings.extend(self.provisioner.networks.warnings());
         all_warnings.extend(warnings.iter().cloned());
-        let (accelerator, processor) = self.look_at_processor(&mut all_warnings).await;
+        let HostFacts {
+            accelerator,
+            kvm_problem,
+            processor,
+            ..
+        } = self.look_at_processor(&mut all_warnings).await;
         let is_there = |pool: &&PoolName| present.pools.contains(pool);
         let shared_by_all = self.probes.passed().filter(is_there);
         let HostFacts { bridges, uplink, .. } = links();
@@ -246,7 +251,8 @@ impl Inventory {
             bridges,
             uplink,
             files: self.files.present().to_vec(),
-            accelerator: cut(&accelerator),
+            accelerator,
+            kvm_problem,
             processor,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             warnings: all_warnings.iter().take(MAX_LIST).map(|text| cut(text)).collect(),

@@ -82,6 +82,7 @@ pub fn heartbeat(sequence: u64) -> Heartbeat {
             absent_pools: Vec::new(),
             files: Vec::new(),
             accelerator: "tcg: no /dev/kvm".to_owned(),
+            kvm_problem: None,
             version: "0.1.0".to_owned(),
             warnings: vec!["an orphan".to_owned()],
         },

@@ -517,6 +517,7 @@ prop_compose! {
                 uplink: Some(CardName::new("eth0").unwrap()),
                 absent_pools: vec![PoolName::new("nas").unwrap()],
                 files: vec!["/isos/a.iso".into()],
+                kvm_problem: Some(accelerator.clone()),
                 accelerator, version,
                 warnings,
             },
