@@ -123,7 +123,7 @@ impl<'a> Placed<'a> {
 
     /// Whether the VM should run on this host now. Not while the host is about to be switched off.
     pub fn is_wanted_here(&self) -> bool {
-        self.is_wanted_on() && self.case.here.departs.is_none()
+        self.is_wanted_on() && self.case.here.departs_by_ms.is_none()
     }
 
     /// Whether the VM may be started here. In maintenance, only after a restart or reboot that a client ordered.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use plasmavmc_types::{
-    AgentHealth, AttemptId, Condition, Departure, Epoch, Exit, Generation, GuestFacts, HostId, HostMode, Operation,
+    AgentHealth, AttemptId, Condition, Epoch, Exit, Generation, GuestFacts, HostId, HostMode, Operation,
     OperationError, OperationId, OperationKind, OperationState, PauseCause, QemuProcess, QemuRunState, ReadyWhen, VmId,
     VmSpec, Volume,
 };
@@ -265,15 +265,35 @@ pub struct Here {
     /// Nothing is started here, not even VMs that ran when the host lost its power. They are moved, or wait.
     pub in_maintenance: bool,
     /// The host is about to be switched off: nothing is started, and running VMs power off, to be started later by the
-    /// host that has them next.
-    pub departs: Option<Departure>,
-    /// The next time at which a departure has consequences: guests are asked to power off, or they are killed.
+    /// host that has them next. What still runs at this time is killed.
+    pub departs_by_ms: Option<u64>,
+    /// The next time at which a departure has consequences: guests are asked to power off, are killed, or start again.
     pub departure_due_ms: Option<u64>,
     /// Everything up to this revision is included.
     pub revision: u64,
     /// The wall clock.
     pub now_ms: u64,
     pub vms: BTreeMap<VmId, HereVm>,
+}
+
+/// A shutdown that only this host knows of.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UnstoredDeparture {
+    /// What still runs then is killed.
+    pub until_ms: u64,
+}
+
+impl UnstoredDeparture {
+    /// A host that is still there this long after the deadline was not shut down after all.
+    const LAPSES_AFTER_MS: u64 = 120_000;
+
+    fn lapses_at_ms(self) -> u64 {
+        self.until_ms.saturating_add(Self::LAPSES_AFTER_MS)
+    }
+
+    pub fn has_lapsed(self, now_ms: u64) -> bool {
+        now_ms >= self.lapses_at_ms()
+    }
 }
 
 impl Here {
@@ -299,10 +319,13 @@ impl Here {
 
     /// Adds a departure that could not be stored, because this host has no quorum.
     #[must_use]
-    pub fn departing(mut self, departure: Departure) -> Self {
-        self.takes_starts = false;
-        self.departs = Some(departure);
-        self.departure_due_ms = Some(departure.until_ms).filter(|until_ms| *until_ms > self.now_ms);
+    pub fn departing(mut self, departure: UnstoredDeparture) -> Self {
+        if !departure.has_lapsed(self.now_ms) {
+            self.takes_starts = false;
+            self.departs_by_ms = Some(departure.until_ms);
+            let due = [departure.until_ms, departure.lapses_at_ms()];
+            self.departure_due_ms = due.into_iter().find(|at_ms| *at_ms > self.now_ms);
+        }
         self
     }
 
@@ -363,7 +386,9 @@ impl Here {
             lease,
             takes_starts: mode == Some(HostMode::Active) && departure.is_none_or(|it| it.migrate_until_ms <= now_ms),
             in_maintenance: mode == Some(HostMode::Maintenance),
-            departs: departure.filter(|it| it.migrate_until_ms <= now_ms),
+            departs_by_ms: departure
+                .filter(|it| it.migrate_until_ms <= now_ms)
+                .map(|it| it.until_ms),
             departure_due_ms: due.find(|at_ms| *at_ms > now_ms),
             revision: view.revision,
             now_ms,

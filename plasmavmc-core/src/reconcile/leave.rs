@@ -16,20 +16,20 @@ use super::{HostAction, room};
 
 /// Asks an executing guest to power off.
 pub(super) fn act(placed: &Placed<'_>) -> Option<HostAction> {
-    let departure = placed.case.here.departs?;
+    let until_ms = placed.case.here.departs_by_ms?;
     let machine = placed.living()?;
     (machine.observed.executes() && !placed.is_ordered()).then_some(HostAction::Leave {
         vm: placed.case.id,
         attempt: machine.attempt,
-        until_ms: departure.until_ms,
+        until_ms,
     })
 }
 
 /// Whether the VM can only be killed.
 pub(super) fn is_over(placed: &Placed<'_>, machine: &Machine) -> bool {
-    let Some(departure) = placed.case.here.departs else {
+    let Some(until_ms) = placed.case.here.departs_by_ms else {
         return false;
     };
     let cannot_power_off = matches!(machine.observed, Observed::Paused(_)) && !room::may_go_on(placed, machine);
-    (cannot_power_off && !placed.is_ordered()) || placed.now_ms() >= departure.until_ms
+    (cannot_power_off && !placed.is_ordered()) || placed.now_ms() >= until_ms
 }

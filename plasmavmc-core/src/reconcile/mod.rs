@@ -45,7 +45,7 @@ pub use action::{Gate, HereWrite, HostAction, KillWhy, Order, Ordered, Why};
 pub use freeze::FREEZE_EARLY_MS;
 pub use here::{
     Doing, Here, HereVm, Holding, LaunchFailure, LaunchFailureKind, Local, Machine, Observed, Outcome, OwnLease,
-    OwnSession, Sending, Unchanged,
+    OwnSession, Sending, Unchanged, UnstoredDeparture,
 };
 
 use std::ops::ControlFlow;

@@ -105,3 +105,13 @@ fn an_order_that_was_taken_is_carried_out_first() {
         ("HOST_DEPARTS", PowerWanted::On)
     );
 }
+
+#[test]
+fn a_host_that_was_not_shut_down_after_all_looks_at_its_vms_again_and_starts_them() {
+    let departure = crate::reconcile::UnstoredDeparture { until_ms: UNTIL_MS };
+    let here = |now_ms| Bench::placed().at(now_ms).here().departing(departure);
+    assert_eq!(here(NOW_MS).departure_due_ms, Some(UNTIL_MS));
+    let lapses_at_ms = here(UNTIL_MS).departure_due_ms.unwrap();
+    assert!(reconcile(&here(lapses_at_ms - 1)).is_empty());
+    assert!(!reconcile(&here(lapses_at_ms)).is_empty());
+}

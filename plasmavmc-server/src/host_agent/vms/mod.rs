@@ -34,11 +34,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chainfire::kv::Kv;
-use plasmavmc_core::reconcile::{Here, HereVm, Local, reconcile};
+use plasmavmc_core::reconcile::{Here, HereVm, Local, UnstoredDeparture, reconcile};
 use plasmavmc_core::room::Pools;
 use plasmavmc_core::session::Rights;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_types::{Departure, HostId, InstanceNonce, Leaving, Usage, VmId};
+use plasmavmc_types::{HostId, Usage, VmId};
 use rustls::ClientConfig;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::Instant;
@@ -62,8 +62,6 @@ const NEWS: usize = 1024;
 const SWEEP_EVERY: Duration = Duration::from_secs(10);
 /// Interval of checks for a VM that waits for another one, whose time may run out without a change.
 const WAITING_EVERY: Duration = Duration::from_secs(1);
-/// A host that is still there this long after the end of an unstored departure was not shut down after all.
-const DEPARTURE_LAPSES_MS: u64 = 120_000;
 /// Number of concurrent transactions.
 const WRITES_AT_ONCE: usize = 64;
 /// Timeout for a machine to close its monitor when the host agent stops.
@@ -112,7 +110,7 @@ pub struct Vms {
     rights: Rights,
     room: watch::Receiver<Pools>,
     /// A departure that could not be stored.
-    departure: Option<Departure>,
+    departure: Option<UnstoredDeparture>,
 }
 
 /// Events that wake the loop.
@@ -298,28 +296,17 @@ impl Vms {
             Some(entry) => entry.local(&self.parts.provisioner.storage, self.room_of(view, vm)),
             None => Local::empty(fresh_attempt()),
         });
-        match self.departure() {
+        match self.departure {
             Some(departure) => here.departing(departure),
             None => here,
         }
     }
 
-    fn departure(&self) -> Option<Departure> {
-        self.departure
-            .filter(|it| wall_ms() < it.until_ms + DEPARTURE_LAPSES_MS)
-    }
-
     /// Begins a departure that only this host knows of, unless one is under way. Returns how many guests execute.
     fn depart(&mut self, until_ms: u64) -> usize {
-        if self.departure().is_none() {
+        if self.departure.is_none_or(|departure| departure.has_lapsed(wall_ms())) {
             tracing::warn!("this host shuts down without a quorum: its guests are asked to power off");
-            self.departure = Some(Departure {
-                // Only a stored departure can outlive its instance.
-                instance: InstanceNonce::from_uuid(uuid::Uuid::nil()),
-                leaving: Leaving::Stay,
-                until_ms,
-                migrate_until_ms: 0,
-            });
+            self.departure = Some(UnstoredDeparture { until_ms });
             self.mark_all();
         }
         let machines = self.entries.values().filter_map(|entry| entry.holding.as_ref());
