@@ -120,10 +120,10 @@ pub async fn try_server(program: &Path) -> Result<(), PackageError> {
 }
 
 /// The process outlives this server, and holds the lock until it has written its exit status.
-pub fn begin_install(package: &Path, lock: File, log: File, exit_status: &Path) -> io::Result<()> {
+pub async fn begin_install(package: &Path, lock: File, log: File, exit_status: &Path) -> io::Result<()> {
     let mut shell = command("sh");
     shell.args(["-c", r#"apt-get "$@" </dev/null 2>&1; echo $? >"$0""#]);
     shell.arg(exit_status).args(INSTALL).arg(package);
     shell.stdin(lock).stdout(log).stderr(Stdio::null()).process_group(0);
-    shell.spawn().map(drop)
+    shell.launch().await.map(drop)
 }

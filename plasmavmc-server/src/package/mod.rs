@@ -155,7 +155,7 @@ impl Packages {
             "installing a package, which restarts this server"
         );
         let log = File::create(directory.join(LOG))?;
-        debian::begin_install(&directory.join(PACKAGE), lock, log, &directory.join(EXIT_STATUS))?;
+        debian::begin_install(&directory.join(PACKAGE), lock, log, &directory.join(EXIT_STATUS)).await?;
         self.look(&directory, sha256).await
     }
 
