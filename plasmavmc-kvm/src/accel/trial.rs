@@ -27,7 +27,7 @@ use super::firmware;
 use crate::launcher::Launch;
 
 /// For QEMU to get ready, which says nothing about the accelerator.
-const STARTS_WITHIN: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 const RESUME: &[u8] = br#"{"execute":"qmp_capabilities"}{"execute":"cont"}"#;
 /// From the first instruction of the guest. Even nested KVM takes much less than this; TCG needs 100 ms.
 pub const DEADLINE: Duration = Duration::from_secs(2);
@@ -67,7 +67,7 @@ pub async fn run(program: &Path, accelerator: Accelerator, machine: &str, cpu: &
         })?;
     // Both stay open until QEMU has ended.
     let (mut input, mut output) = (child.stdin.take(), child.stdout.take().map(BufReader::new));
-    let resumed = timeout_at(Instant::now() + STARTS_WITHIN, resume(input.as_mut(), output.as_mut())).await;
+    let resumed = timeout_at(Instant::now() + START_TIMEOUT, resume(input.as_mut(), output.as_mut())).await;
     resumed.map_err(|late| TrialError::Wait { source: late.into() })?;
     let Ok(ended) = timeout_at(Instant::now() + DEADLINE, finish(&mut child)).await else {
         child.start_kill().map_err(|source| TrialError::Wait { source })?;

@@ -6,7 +6,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::vms::News;
 
-const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone)]
 pub struct LocalDeparture(pub(super) mpsc::Sender<News>);
@@ -19,6 +19,6 @@ impl LocalDeparture {
             self.0.send(News::Departs { until_ms, executing }).await.ok()?;
             answer.await.ok()
         };
-        tokio::time::timeout(ANSWERS_WITHIN, asked).await.ok()?
+        tokio::time::timeout(ANSWER_TIMEOUT, asked).await.ok()?
     }
 }

@@ -12,7 +12,7 @@ const SIZE_BYTES: u64 = 2 << 30;
 /// EXT4_IOC_SHUTDOWN, without a flush of data or journal. Debian always has Perl.
 const SHUT_DOWN: &str =
     r#"open(my $file, "<", $ARGV[0]) or die $!; ioctl($file, 0x8004587D, my $how = pack("I", 2)) or die $!"#;
-const RELEASED_WITHIN: Duration = Duration::from_secs(30);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A file to hold the file system by.
 const HANDLE: &str = ".volatile";
 
@@ -58,7 +58,7 @@ impl Volatile {
         feed(perl, "perl", "perl-base", "")?;
         drop(held);
         let begun = Instant::now();
-        while begun.elapsed() < RELEASED_WITHIN {
+        while begun.elapsed() < RELEASE_TIMEOUT {
             let listed = Command::new("losetup").arg("-j").arg(&self.image).output();
             if listed.map_err(LabError::file(&self.image))?.stdout.is_empty() {
                 return Ok(());
@@ -66,7 +66,7 @@ impl Volatile {
         }
         Err(LabError::Late {
             what: format!("the release of {}", self.image.display()),
-            waited: RELEASED_WITHIN,
+            waited: RELEASE_TIMEOUT,
         })
     }
 }

@@ -14,7 +14,7 @@ mod slow {
     use crate::cluster::snapshots::with;
 
     /// A plan with an interval of a minute is overdue after two.
-    const ALERT_WITHIN: Duration = Duration::from_secs(240);
+    const ALERT_TIMEOUT: Duration = Duration::from_secs(240);
 
     /// The name, what breaks it, and what the alert says. The first three once stopped backups by themselves. They no longer do,
     /// so their targets go away as well.
@@ -108,7 +108,7 @@ mod slow {
                 &format!("{BREAK}{all}for job in ${{jobs[@]}}; do wait $job; done"),
             )
             .await?;
-            until("all alerts", ALERT_WITHIN, async || {
+            until("all alerts", ALERT_TIMEOUT, async || {
                 let received = received.lock();
                 let missing: Vec<_> = CASES
                     .iter()
