@@ -26,6 +26,7 @@ use crate::store::{Key, Transaction};
 
 /// The pool for images whose caller names none.
 pub(super) const USUAL_POOL: &str = "default";
+const MAX_FILE_NAME_BYTES: usize = 255;
 /// How long a client may be silent while it sends a file.
 const SENDS_WITHIN: Duration = Duration::from_secs(60);
 /// How long another server may take to begin a pull.
@@ -289,6 +290,18 @@ fn refuse_url(role: Role, url: &str) -> Result<(), ApiError> {
     }
 }
 
+/// The client names the file that it sends. `apply` and later pulls trust an image whose source is their address, so a
+/// name must not pass for one.
+fn refuse_file_name(name: &str) -> Result<(), ApiError> {
+    if name.len() <= MAX_FILE_NAME_BYTES && !name.contains(|c: char| c == '/' || c.is_control()) {
+        return Ok(());
+    }
+    Err(ApiError::Field {
+        field: "file.source".to_owned(),
+        problem: format!("must be the name of a file, without a directory, of at most {MAX_FILE_NAME_BYTES} bytes"),
+    })
+}
+
 fn is_from_elsewhere(view: &ClusterView, name: &ImageName, source: &str) -> bool {
     view.images.get(name).is_some_and(|known| known.value.source != source)
 }
@@ -360,6 +373,7 @@ async fn import(
     };
     let first = next(&mut sent).await?.ok_or_else(missing)?;
     let file: ImportedFile = first.file.ok_or_else(missing)?;
+    refuse_file_name(&file.source)?;
     place.backend.catch_up().await?;
     let may_replace = |view: &ClusterView| refuse_replacing(view, role, &file.name, file.replace);
     place.backend.cache.read(may_replace)?;
@@ -510,5 +524,13 @@ mod tests {
         }
         assert!(is_from_elsewhere(&view, &known.name, "https://example.org/other"));
         assert!(!is_from_elsewhere(&view, &known.name, &known.source));
+    }
+
+    #[test]
+    fn the_name_of_an_uploaded_file_is_short_and_cannot_pass_for_an_address() {
+        assert_eq!(refuse_file_name("débian 12.qcow2"), Ok(()));
+        for name in ["https://example.org/debian.qcow2", "a\x1b[2J", &"a".repeat(256)] {
+            assert!(refuse_file_name(name).is_err(), "{name}");
+        }
     }
 }
