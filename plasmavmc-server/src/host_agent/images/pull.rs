@@ -39,6 +39,8 @@ const LOOK_EVERY: Duration = Duration::from_secs(5);
 const TRIES: u32 = 8;
 /// How long a pull waits for the session of its host.
 const SESSION_WITHIN: Duration = Duration::from_secs(10);
+/// An upload checks the free space of its pool after so many bytes.
+const CHECK_ROOM_BYTES: u64 = 4 << 20;
 /// Free space that a pull leaves in a pool.
 pub(super) const KEEP_FREE_BYTES: u64 = 1 << 30;
 
@@ -226,6 +228,8 @@ impl Drop for Received {
 /// A file that a client is sending.
 #[derive(Debug)]
 pub struct Upload {
+    images: Images,
+    pool: PoolName,
     received: Received,
     file: tokio::fs::File,
     bytes: u64,
@@ -236,9 +240,17 @@ pub struct Upload {
 
 impl Upload {
     pub async fn write(&mut self, data: Vec<u8>) -> Result<(), PullError> {
+        let before = self.bytes;
         self.bytes += data.len() as u64;
         if self.bytes > self.announced_bytes {
             return Err(self.wrong_size());
+        }
+        // Guests and other uploads take space meanwhile.
+        if (before == 0 || before / CHECK_ROOM_BYTES != self.bytes / CHECK_ROOM_BYTES)
+            && let (pool, room_bytes) = self.images.room(&self.pool).await?
+            && room_bytes < self.announced_bytes - before
+        {
+            return Err(ImportError::NoRoom { pool }.into());
         }
         if self.sha256.is_some() {
             self.hash.update(&data);
@@ -290,6 +302,8 @@ impl Images {
         let opened = options.write(true).create_new(true).mode(0o600).open(&path).await;
         let file = opened.map_err(|source| file_error(&path, source))?;
         Ok(Upload {
+            images: self.clone(),
+            pool: pool.clone(),
             received: Received(path),
             file,
             bytes: 0,

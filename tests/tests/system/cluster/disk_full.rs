@@ -212,3 +212,18 @@ mod slow {
         });
     }
 }
+
+#[test]
+fn an_upload_ends_when_others_have_taken_its_room() {
+    super::snapshots::with(HostedCluster::build(1), async |cluster| {
+        let steps = r#"
+        cp -a $POOL pool; mount -t tmpfs -o size=1700M pool $POOL; cp -a pool/. $POOL; truncate -s 600M big.raw
+        plasmavmc image import big.raw >said 2>&1 & upload=$!
+        until ls -A $POOL | grep -q upload-; do :; done; kill -STOP $upload
+        fallocate -l 300M $POOL/other; kill -CONT $upload
+        if wait $upload; then false; fi; says 'room|space' cat said"#;
+        plasmavmc_tests::cluster::ha::layers::script(cluster, 0, steps)
+            .await
+            .map(drop)
+    });
+}
