@@ -6,6 +6,7 @@
 //! Must never: give a limited user the name of another VM.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 
 use plasmavmc_types::{
     DiskWork, Invalid, LabelKey, LabelValue, NicNetwork, UserName, VmId, VmName, VmRecord, VmRecordParts, VmSpec,
@@ -129,6 +130,17 @@ impl Scope {
         }
     }
 
+    /// Refuses a user with a disk quota what takes space that the quota cannot count.
+    pub fn refuse_uncounted(&self, view: &ClusterView, what: &str) -> Result<(), Rejection> {
+        let Self::Only { user, .. } = self else { return Ok(()) };
+        let limits = view.users.get(user).and_then(|known| known.value.only.as_ref());
+        if limits.is_some_and(|limits| limits.most.disk_mb == 0) {
+            return Ok(());
+        }
+        let message = format!("user {user} has a disk quota, and so may not {what}: ask an admin to do it");
+        Err(refusal(Code::PermissionDenied, "NOT_ALLOWED", message))
+    }
+
     fn charge(
         &self,
         view: &ClusterView,
@@ -147,6 +159,11 @@ impl Scope {
             return Err(refusal(Code::Aborted, "USER_CHANGED", message));
         };
         refuse_privileges(user, limits, wanted, spec_of(view, vm))?;
+        refuse_foreign_label(view, user, wanted, spec_of(view, vm))?;
+        let has_run = view.vms.get(&vm).is_some_and(|vm| vm.status.is_some());
+        if has_run && spec_of(view, vm).is_some_and(|before| !before.own_volumes().is_subset(&wanted.own_volumes())) {
+            self.refuse_uncounted(view, "remove a disk from a VM, which stays in its pool")?;
+        }
         let (mut used, mut had) = ([0_u64; 3], [0_u64; 3]);
         let is_counted = |record: &&VmRecord| !record.is_deleted() && self.has(record.spec());
         for record in view.vm_records().filter(is_counted) {
@@ -215,14 +232,37 @@ fn refuse_privileges(
     Err(refusal(Code::PermissionDenied, "NOT_ALLOWED", message))
 }
 
+/// Refuses a new label that would charge the VM to another user, and show it to them as their own.
+fn refuse_foreign_label(
+    view: &ClusterView,
+    user: &UserName,
+    wanted: &VmSpec,
+    before: Option<&VmSpec>,
+) -> Result<(), Rejection> {
+    let scopes = view.users.iter().map(|(name, known)| (name, known.value.only.as_ref()));
+    let labels = scopes.filter_map(|(name, limits)| Some((name, (&limits?.key, &limits?.value))));
+    let own = labels.clone().find(|(name, _)| *name == user).map(|(_, label)| label);
+    let has = |spec: &VmSpec, (key, value): (&LabelKey, &LabelValue)| spec.labels.get(key) == Some(value);
+    let is_taken = |label: &_| Some(*label) != own && has(wanted, *label) && !before.is_some_and(|it| has(it, *label));
+    match labels.map(|(_, label)| label).find(is_taken) {
+        Some((key, value)) => {
+            let message = format!("the label {key}={value} gives a VM to another user, which only an admin may do");
+            Err(refusal(Code::PermissionDenied, "NOT_ALLOWED", message))
+        }
+        None => Ok(()),
+    }
+}
+
 /// What a VM takes with this specification: VMs, MB of memory, and MB of disks. A running VM has its memory until its next
 /// start, and a snapshot can grow as large as the disks.
 fn amounts_of(view: &ClusterView, vm: VmId, spec: &VmSpec, new_snapshots: u64) -> [u64; 3] {
     let running_mb = view.vms.get(&vm).map_or(0, running_memory_mb);
     let being_taken = points::jobs_of(view, vm).filter(|(_, work)| matches!(work, DiskWork::Snapshot { .. }));
     let stored = points::of(view, vm);
-    let replaced = stored.replaced.map_or(0, |replaced| replaced.snapshots.len() + 1);
-    let snapshots = (stored.snapshots.len().max(replaced) + being_taken.count()) as u64 + new_snapshots;
+    let sealed: BTreeSet<_> = points::restorable_snapshots(&stored)
+        .map(|snapshot| snapshot.job)
+        .collect();
+    let snapshots = (sealed.len() + stored.replaced.iter().count() + being_taken.count()) as u64 + new_snapshots;
     let disks_mb: u64 = spec.disks.iter().map(|disk| disk.size_mb).sum();
     [1, spec.memory_mb.max(running_mb), disks_mb * (1 + snapshots)]
 }

@@ -36,7 +36,7 @@ pub fn with_work(cluster: Cluster, state: OperationState, work: DiskWork) -> Clu
     })
 }
 
-fn snapshot(number: u32, on_replicas: bool) -> Snapshot {
+pub fn snapshot(number: u32, on_replicas: bool) -> Snapshot {
     Snapshot {
         name: name(&format!("s{number}")),
         description: String::new(),
@@ -191,7 +191,7 @@ fn a_job_does_not_start_a_vm_that_somebody_has_stopped_meanwhile() {
     assert!(order(stop, job) && order(stop, None) && !order(start, job));
 }
 
-fn replaced_with(snapshots: Vec<Snapshot>) -> ReplacedDisks {
+pub fn replaced_with(snapshots: Vec<Snapshot>) -> ReplacedDisks {
     ReplacedDisks {
         job: operation_id(5),
         at_ms: 1,

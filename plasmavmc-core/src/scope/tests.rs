@@ -4,6 +4,7 @@ use plasmavmc_types::{Disk, DiskLocation, ExposedPort, PoolName, Role, ShortName
 
 use super::*;
 use crate::exposed;
+use crate::points::tests::{replaced_with, snapshot};
 use crate::samples::{Cluster, vm_id};
 use crate::stored::{Amounts, Limits};
 use crate::view::Stored;
@@ -197,5 +198,63 @@ fn a_quota_counts_the_memory_that_a_vm_runs_with_and_its_snapshots() {
             fits
         );
         assert!(scope.charged_snapshot(&view, vm_id(1), Transaction::new()).is_err());
+    }
+}
+
+#[test]
+fn a_disk_quota_cannot_be_avoided_by_removing_disks_or_by_reverting() {
+    let with_quota = |disk_mb| {
+        let mut cluster = crate::points::tests::with_disk(Cluster::of_hosts(1), 1, 1).change(1, |record| {
+            record.with_spec(record.spec().edit(owned("bob")).unwrap()).unwrap()
+        });
+        let user = user(Amounts {
+            disk_mb,
+            ..Amounts::default()
+        });
+        cluster.view.users.insert(bob(), Stored::new(user.clone(), 7));
+        (Scope::of(&bob(), &user), cluster)
+    };
+    for (disk_mb, is_allowed) in [(0, true), (100, false)] {
+        let (scope, Cluster { view, .. }) = with_quota(disk_mb);
+        let without = spec(&view, 1).edit(|fields| fields.disks.clear()).unwrap();
+        assert_eq!(
+            scope.charged(&view, vm_id(1), &without, Transaction::new()).is_ok(),
+            is_allowed
+        );
+    }
+    // The disk of 8 MB, a snapshot, the replaced disk with a snapshot of its own, and the new snapshot.
+    for (disk_mb, is_allowed) in [(40, true), (39, false)] {
+        let (scope, mut cluster) = with_quota(disk_mb);
+        crate::points::tests::change(&mut cluster, 1, |points| {
+            points.snapshots = vec![snapshot(7, false)];
+            points.replaced = Some(replaced_with(vec![snapshot(8, false)]));
+        });
+        assert_eq!(
+            scope
+                .charged_snapshot(&cluster.view, vm_id(1), Transaction::new())
+                .is_ok(),
+            is_allowed
+        );
+    }
+}
+
+#[test]
+fn a_limited_user_cannot_charge_a_vm_to_another_one() {
+    let (scope, mut view) = cluster(Amounts::default());
+    let mut carol = user(Amounts::default());
+    carol.only.as_mut().unwrap().key = LabelKey::new("team").unwrap();
+    view.users
+        .insert(UserName::new("carol").unwrap(), Stored::new(carol, 7));
+    view.users.insert(
+        UserName::new("bobs-script").unwrap(),
+        Stored::new(user(Amounts::default()), 7),
+    );
+    for (key, is_allowed) in [("colour", true), ("team", false)] {
+        let label = (LabelKey::new(key).unwrap(), LabelValue::new("bob").unwrap());
+        let wanted = spec(&view, 1).edit(|fields| fields.labels.extend([label])).unwrap();
+        assert_eq!(
+            scope.charged(&view, vm_id(4), &wanted, Transaction::new()).is_ok(),
+            is_allowed
+        );
     }
 }

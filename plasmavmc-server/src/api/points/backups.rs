@@ -345,6 +345,7 @@ impl BackupService for Api {
         let asked = Asked::new("CreateBackup", &std::mem::take(&mut request.request_id), &request)?;
         let work = |view: &ClusterView| {
             let (target, _) = targets::find(view, &request.target)?;
+            backend.scope.refuse_uncounted(view, "make backups")?;
             Ok(DiskWork::Backup { target, plan: None })
         };
         Ok(Response::new(begin_for(&backend, (&asked, &request.id), work).await?))
@@ -415,6 +416,7 @@ impl BackupService for Api {
         let work = |view: &ClusterView| {
             let (target, _) = targets::find(view, &request.target)?;
             restore::last_backup(view, backend.find_vm(view, &request.id)?, &target)?;
+            backend.scope.refuse_uncounted(view, "test backups")?;
             Ok(DiskWork::Test { target })
         };
         Ok(Response::new(begin_for(&backend, (&asked, &request.id), work).await?))
