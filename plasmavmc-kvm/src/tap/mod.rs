@@ -72,8 +72,8 @@ pub enum TapError {
 /// The name of a card's tap. It is always the same, so that users and firewall rules can find it. It is derived from
 /// the card's name, not from its index, which changes when another card is unplugged.
 pub fn tap_name(vm: VmId, nic: &ShortName) -> String {
-    // FNV-1a: every version of this program has to compute the same value. An attacker gains nothing from a collision,
-    // which is detected when the tap is created.
+    // FNV-1a: every version of this program has to compute the same value. Users can find collisions, so the rules of a host
+    // leave out the second card, and its tap cannot be created.
     let text = format!("{vm}/{nic}");
     let hash = text.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)

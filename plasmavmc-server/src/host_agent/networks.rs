@@ -8,7 +8,7 @@
 
 mod taps;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -361,7 +361,10 @@ fn wanted(view: &ClusterView, me: HostId, running: &Running, hosts: &BTreeMap<Ho
             }
         }
         let cards = cards(record.spec(), runs).into_iter();
-        guests.extend(cards.map(|nic| guest(view, *id, record.spec(), nic)));
+        for nic in cards {
+            let has_tap = runs.is_some_and(|runs| runs.nics.iter().any(|it| it.name == nic.name));
+            guests.push((has_tap, guest(view, *id, record.spec(), nic)));
+        }
     }
     for (_, _, record) in records.iter().filter(|(_, _, record)| !record.is_deleted()) {
         for address in record.spec().nics.iter().filter_map(Nic::reserved) {
@@ -375,8 +378,19 @@ fn wanted(view: &ClusterView, me: HostId, running: &Running, hosts: &BTreeMap<Ho
         privates: privates.into_values().collect(),
         vlans: vlans.into_values().collect(),
         uplink: None,
-        guests,
+        guests: with_unique_taps(guests),
     }
+}
+
+/// Users can find card names that give the same tap name, and nft would refuse all rules of the host for that. The card
+/// that has the tap keeps its rules. The other one cannot get a tap.
+fn with_unique_taps(guests: Vec<(bool, Guest)>) -> Vec<Guest> {
+    let open = guests.iter().filter(|(has_tap, _)| *has_tap);
+    let mut taken: BTreeSet<String> = open.map(|(_, guest)| guest.tap.clone()).collect();
+    let unique = guests
+        .into_iter()
+        .filter(|(has_tap, guest)| *has_tap || taken.insert(guest.tap.clone()));
+    unique.map(|(_, guest)| guest).collect()
 }
 
 /// The cards of a VM that have taps. Those of its QEMU stay as they are until they are removed or QEMU ends, whatever

@@ -141,3 +141,23 @@ fn a_host_makes_the_vlans_of_its_own_vms_at_its_own_bridge() {
         Wanted::default()
     );
 }
+
+#[test]
+fn of_two_cards_with_the_same_tap_name_only_the_one_that_has_the_tap_gets_rules() {
+    let [one, other] = [("n9f213a468bd9837", 2), ("n7d8cb06ed8365d", 4)].map(|(name, byte)| Nic {
+        name: label(name),
+        mac: MacAddress::new([byte; 6]).unwrap(),
+        ..card("lan", None)
+    });
+    assert_eq!(tap_name(vm_id(1), &one.name), tap_name(vm_id(1), &other.name));
+    let mut view = ClusterView::default();
+    view.put(network().into(), 1);
+    place(&mut view, 1, 1, one);
+    let runs = record(1)
+        .spec()
+        .edit(|fields| fields.nics = vec![other.clone()])
+        .unwrap();
+    let running = Running::from([(vm_id(1), Arc::new(runs))]);
+    let guests = wanted(&view, host_id(1), &running, &BTreeMap::new()).guests;
+    assert!(guests.iter().map(|guest| guest.mac).eq([other.mac]), "{guests:?}");
+}
