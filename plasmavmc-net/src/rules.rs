@@ -111,6 +111,8 @@ fn routed(wanted: &Wanted, routing: &Routing) -> String {
             let outgoing = format!("        ip saddr {subnet} oifname != \"{bridge}\"");
             postrouting +=
                 &format!("{outgoing} meta l4proto {{ tcp, udp }} masquerade to :1024-65535\n{outgoing} masquerade\n");
+            // A host accepts the packets of tunnels at all its addresses, and only one of them is known here.
+            forward += &format!("        iifname \"{bridge}\" oifname != \"{bridge}\" udp dport 4789 counter drop\n");
             forward += &to_nfs_servers(bridge.as_str(), routing);
         } else {
             forward += &format!("        iifname \"{bridge}\" oifname != \"{bridge}\" counter drop\n");
@@ -276,6 +278,7 @@ mod tests {
         udp dport 4789 ip daddr { 10.77.0.2, 10.77.0.3 } counter drop
         iifname "pn7" ct state new ip daddr { 10.77.0.2, 10.77.0.3 } counter drop
         iifname != "pn7" oifname "pn7" ct state != { established, related } counter drop
+        iifname "pn7" oifname != "pn7" udp dport 4789 counter drop
         iifname "pn7" ip daddr 10.77.0.9 meta l4proto { tcp, udp } th dport 2049 counter drop
         iifname "pn8" ct state new ip daddr { 10.77.0.2, 10.77.0.3 } counter drop
         iifname != "pn8" oifname "pn8" ct state != { established, related } counter drop
@@ -372,6 +375,6 @@ mod tests {
             local: None,
             ..sample()
         };
-        assert!(!rules(&alone).contains("4789") && rules(&alone).contains("masquerade"));
+        assert!(!rules(&alone).contains("@th") && rules(&alone).contains("masquerade"));
     }
 }
