@@ -56,6 +56,8 @@ pub struct Backend {
     pub voters: watch::Receiver<usize>,
     /// The environments that this server works on.
     pub applying: Applying,
+    /// Held while an environment is planned, which keeps a processor busy.
+    pub planning: Arc<tokio::sync::Mutex<()>>,
     watches: Stock,
     consoles: Stock,
     connections: Stock,
@@ -80,6 +82,7 @@ impl Backend {
             host,
             numbers: Numbers::default(),
             applying: Applying::default(),
+            planning: Arc::default(),
             stop,
             watches: Stock::of(WATCHES),
             consoles: Stock::of(CONSOLES),

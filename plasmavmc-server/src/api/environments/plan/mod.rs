@@ -171,11 +171,20 @@ pub async fn plan(
     hear_of_bridges(backend, &nics).await;
     let expected = declared.images.iter().map(|image| outside.expected(image)).collect();
     let voters = *backend.voters.borrow();
-    backend.cache.read(|view| {
-        let mut draft = backend.scope.told(view).into_owned();
+    // A large plan takes seconds, and while the cache is locked, this host sees no change. So it is made from a copy.
+    let turn = std::sync::Arc::clone(&backend.planning).lock_owned().await;
+    let (view, scope, request) = (
+        backend.cache.read(ClusterView::clone),
+        backend.scope.clone(),
+        request.clone(),
+    );
+    let planned = tokio::task::spawn_blocking(move || {
+        let (_turn, view, request) = (turn, &view, &request);
+        let declared = request.environment.as_ref().ok_or_else(|| missing("environment"))?;
+        let mut draft = scope.told(view).into_owned();
         draft.users.clone_from(&view.users);
         let planner = Planner {
-            scope: &backend.scope,
+            scope: &scope,
             role,
             voters,
         };
@@ -196,7 +205,10 @@ pub async fn plan(
             hash: Sha256::new(),
         };
         planning.run(name.clone(), declared, expected)
-    })
+    });
+    planned
+        .await
+        .map_err(|stopped| ApiError::Internal(stopped.to_string()))?
 }
 
 fn name_of(declared: &DeclaredEnvironment) -> Result<ShortName, ApiError> {
