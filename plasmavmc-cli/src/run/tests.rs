@@ -348,6 +348,7 @@ async fn no_image_is_pulled_for_a_vm_that_would_be_refused() {
         let fake = Fake::answering(move |call, _| match call {
             "ListImages" => one(&ListImagesResponse::default()),
             "ListNetworks" => one(&networks()),
+            "WhoAmI" => one(&plasmavmc_proto::api::WhoAmIResponse::default()),
             "GetVm" if !taken => Err(Status::not_found("there is no VM web")),
             _ => one(&web()),
         })
@@ -379,13 +380,14 @@ async fn an_image_that_is_missing_is_pulled_before_the_vm_is_created() {
         }
         "WatchOperation" | "GetOperation" => one(&op(operation::State::Done, None)),
         "ListNetworks" => one(&networks()),
+        "WhoAmI" => one(&plasmavmc_proto::api::WhoAmIResponse::default()),
         "GetVm" if !is_there.load(Ordering::Relaxed) => Err(Status::not_found("there is no VM web")),
         _ => one(&web()),
     })
     .await;
     let line = "vm create web --image debian-12 --pool nas";
     assert_eq!(plasmavmc(&fake.address, line).await, Exit::Ok);
-    let checks = ["SetSshKeys", "ListImages", "GetVm", "ListNetworks"];
+    let checks = ["WhoAmI", "SetSshKeys", "ListImages", "GetVm", "ListNetworks"];
     let pull = ["ListImages", "PullImage", "WatchOperation", "ListImages", "CreateVm"];
     let begin = [&checks[..], &pull[..]].concat();
     assert_eq!(fake.calls()[..begin.len()], begin);

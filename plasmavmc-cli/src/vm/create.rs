@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use plasmavmc_proto::api::{
     Affinity, Cdrom, CloudInit, Cpu, CreateVmRequest, DirectBoot, DiskLocation, Firmware, GetOperationRequest,
-    ListNetworksRequest, Nic, Vm, VmSpec, disk_location, nic,
+    ListNetworksRequest, Nic, Vm, VmSpec, WhoAmIRequest, disk_location, nic,
 };
 use plasmavmc_types::AllowedPorts;
 use tonic::Code;
@@ -43,11 +43,15 @@ pub async fn run(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     let has_root = args.image.is_some() || !args.isos.is_empty();
     let mut files = args.guest.ssh_keys.iter().map(Path::new);
     let private_key = files.find_map(guest::private_key_beside);
+    let has_usual_nic = has_root && args.nics.is_empty() && args.file.is_none();
     let mut request = CreateVmRequest {
         request_id: context.request_id(),
         wait: false,
         ..request(args)?
     };
+    if let Some(nic) = request.nics.first_mut().filter(|_| has_usual_nic) {
+        nic.network = Some(nic::Network::Named(usual_network(context).await?));
+    }
     if let Some(cloud_init) = &mut request.cloud_init {
         guest::choose_keys(context, cloud_init).await?;
     }
@@ -72,6 +76,16 @@ pub async fn run(context: &Context, args: CreateArgs) -> Result<(), Failure> {
         true => failure.reworded(words),
         false => failure,
     })
+}
+
+/// A limited user may be allowed only other networks.
+async fn usual_network(context: &Context) -> Result<String, Failure> {
+    let me = context.client.ask("look up your networks", WhoAmIRequest {}).await?;
+    let allowed = me.only.unwrap_or_default().networks;
+    let first = allowed
+        .first()
+        .filter(|_| allowed.iter().all(|network| network != USUAL_NETWORK));
+    Ok(first.map_or(USUAL_NETWORK, String::as_str).to_owned())
 }
 
 /// Finds frequent mistakes before an image is downloaded for nothing. The server checks everything afterwards.
@@ -660,6 +674,7 @@ mod tests {
         let images = ListImagesResponse { images: vec![image] };
         let fake = Fake::answering(move |call, request| match call {
             "ListImages" => one(&images),
+            "WhoAmI" => one(&plasmavmc_proto::api::WhoAmIResponse::default()),
             "SetSshKeys" => one(&SetSshKeysResponse::default()),
             "CreateVm" if CreateVmRequest::decode(request).unwrap().exposed_ports.len() == 2 => {
                 Err(Status::invalid_argument("exposed_ports[1].port is 81, taken"))
