@@ -15,6 +15,7 @@ use crate::failure::Failure;
 use crate::migrations::{self, LOOK_EVERY};
 use crate::progress::{StepLine, interruptible};
 use crate::show::{fates_table, host_text, hosts_table, pools_table};
+use crate::vm::snapshot;
 
 /// Extra time until killed VMs are gone and the cluster knows it.
 const GRACE: Duration = Duration::from_secs(30);
@@ -52,7 +53,8 @@ pub async fn run(context: &Context, command: HostCommand) -> Result<(), Failure>
                     "\n{name} is empty. To fill it again: plasmavmc host activate {name}, then plasmavmc cluster balance"
                 ));
             }
-            note_replicas(context, &host.name).await
+            note_replicas(context, &host.name).await?;
+            note_snapshots(context, &host.name).await
         }
         HostCommand::PrepareShutdown {
             host,
@@ -237,6 +239,26 @@ async fn note_replicas(context: &Context, host: &str) -> Result<(), Failure> {
              'plasmavmc vm get VM' shows how far that is",
             names.join(", ")
         ));
+    }
+    Ok(())
+}
+
+/// Names the snapshots of which a drained host keeps the only copy.
+async fn note_snapshots(context: &Context, host: &str) -> Result<(), Failure> {
+    let has_copy = |vm: &Vm| {
+        vm.replication
+            .as_ref()
+            .is_some_and(|it| it.in_sync.iter().any(|other| other == host))
+    };
+    for vm in vms_on(context, "").await?.into_iter().filter(has_copy) {
+        for snapshot in snapshot::all(context, &vm.name).await? {
+            if snapshot.hosts == [host] {
+                context.screen.note(&format!(
+                    "{host} still has the only copy of snapshot {} of VM {}",
+                    snapshot.name, vm.name
+                ));
+            }
+        }
     }
     Ok(())
 }

@@ -154,7 +154,7 @@ mod slow {
             protected; home=$(plasmavmc vm get db | awk '$1 == "host" {print $2}')
             plasmavmc vm stop db --force; plasmavmc vm snapshot create db one; plasmavmc vm start db; protected
             soon says 'snapshot one of VM db is missing' plasmavmc cluster status
-            plasmavmc host drain $home; soon says '^data +protected.*(h.*){3}' plasmavmc vm get db
+            says 'only copy of snapshot one' plasmavmc host drain $home; soon says '^data +protected.*(h.*){3}' plasmavmc vm get db
             plasmavmc vm migrate db $(printf '%s\n' h1 h2 h3 | grep -v $home | grep -v $(plasmavmc vm get db | awk '$1 == "host" {print $2}'))
             says "one .* $home" plasmavmc vm snapshot list db
             plasmavmc vm snapshot delete db one; soon bash -c "! plasmavmc vm get db | grep '^data' | grep -q $home""#;
