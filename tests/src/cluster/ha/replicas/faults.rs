@@ -45,6 +45,8 @@ pub enum Fault {
     DaemonKilledInJoin,
     LeaderKilledInJoin,
     PowerCutInJoin,
+    /// The replica joins again over a link that is slower than the guest.
+    SlowLinkInJoin,
     StopAndStart,
     /// The disk grows, and one of the two servers may be killed meanwhile.
     Grow,
@@ -53,7 +55,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    pub const ALL: [Self; 22] = [
+    pub const ALL: [Self; 23] = [
         Self::OwnerPowerCut,
         Self::ReplicaPowerCut,
         Self::BothPowerCut,
@@ -73,6 +75,7 @@ impl Fault {
         Self::DaemonKilledInJoin,
         Self::LeaderKilledInJoin,
         Self::PowerCutInJoin,
+        Self::SlowLinkInJoin,
         Self::StopAndStart,
         Self::Grow,
         Self::OfAnyHost,
@@ -195,12 +198,8 @@ impl Striker<'_> {
                 client.stop(&vm.id, false).await?;
                 client.start(&vm.id).await?;
             }
-            Fault::SlowLink => {
-                let slow = "qdisc add dev eth0 root tbf rate 400kbit burst 16k latency 300ms";
-                self.type_on(owner, Path::new("tc"), slow).await?;
-                self.hold_for(2000..8000).await;
-                self.type_on(owner, Path::new("tc"), "qdisc del dev eth0 root").await?;
-            }
+            Fault::SlowLink => self.slow_link(owner, None).await?,
+            Fault::SlowLinkInJoin => self.slow_link(owner, Some(replica)).await?,
             Fault::Grow => self.grow(vm, [owner, replica]).await?,
             Fault::OfAnyHost => {
                 let fault = OF_ANY_HOST[self.random.random_range(0..OF_ANY_HOST.len())];
@@ -231,6 +230,18 @@ impl Striker<'_> {
         }
         self.hold_for(lasts_ms).await;
         Ok(())
+    }
+
+    /// `joining`: a replica that is lost meanwhile.
+    async fn slow_link(&mut self, owner: usize, joining: Option<usize>) -> Result<()> {
+        let slow = "qdisc add dev eth0 root tbf rate 400kbit burst 16k latency 300ms";
+        self.type_on(owner, Path::new("tc"), slow).await?;
+        if let Some(replica) = joining {
+            self.signal_daemons(replica, Signal::KILL)?;
+        }
+        self.hold_for(if joining.is_some() { 10_000..20_000 } else { 2000..8000 })
+            .await;
+        self.type_on(owner, Path::new("tc"), "qdisc del dev eth0 root").await
     }
 
     async fn type_on(&self, host: usize, program: &Path, line: &str) -> Result<()> {

@@ -50,6 +50,8 @@ pub struct Report {
     /// The longest time between two writes of a guest whose replica has failed.
     pub max_pause_ms: u64,
     pub max_pause_ms_by_kind: BTreeMap<Fault, u64>,
+    /// The same until the replica is in sync again, over a slow link. Nothing limits it yet, so it is only reported.
+    pub max_resync_pause_ms: u64,
     pub problems: Vec<String>,
     pub seconds: f64,
 }
@@ -126,6 +128,13 @@ async fn rage(cluster: &HostedCluster, options: &Options, sampler: &Sampler) -> 
             let pause_ms = u64::try_from(aim.journal.take_longest_pause().as_millis())?;
             let longest = report.max_pause_ms_by_kind.entry(fault).or_default();
             (*longest, report.max_pause_ms) = (pause_ms.max(*longest), pause_ms.max(report.max_pause_ms));
+        }
+        if fault == Fault::SlowLinkInJoin {
+            // The comparison of the copies stops the guest, too, so the pause is taken before it.
+            until_protected(&cluster.client_within(0, Duration::from_secs(60))?, &vm.id).await?;
+            aim.journal.writes().await?;
+            let pause_ms = u64::try_from(aim.journal.take_longest_pause().as_millis())?;
+            report.max_resync_pause_ms = pause_ms.max(report.max_resync_pause_ms);
         }
         report.faults += 1;
         *report.kinds.entry(fault).or_default() += 1;
