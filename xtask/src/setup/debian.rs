@@ -51,6 +51,11 @@ pub const FOR_NAMESPACES: &[Program] = &[
         used_for: "names and addresses in the private networks of VMs",
     },
     Program {
+        name: "bindfs",
+        package: "bindfs",
+        used_for: "a file server that hangs",
+    },
+    Program {
         name: "eu-stack",
         package: "elfutils",
         used_for: "the stacks of a QEMU that hangs",

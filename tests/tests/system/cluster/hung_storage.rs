@@ -64,3 +64,61 @@ fn vms_elsewhere_start_at_once_and_those_on_it_when_it_answers() {
         panic!("{error:?}");
     }
 }
+
+mod slow {
+    use plasmavmc_proto::api::Affinity;
+    use plasmavmc_tests::cluster::ha::layers::script;
+    use plasmavmc_tests::cluster::ha::{leader, leased_on, movable, until_elsewhere};
+
+    use super::super::snapshots::with;
+    use super::*;
+
+    /// A program that the server starts inherits its open files, and closes them when it begins. On NFS that waits for the
+    /// file server, and so it does here: with forwarded locks, every close is a call to bindfs.
+    #[test]
+    fn a_leader_whose_programs_hang_with_a_file_server_keeps_its_lease_and_fails_others_over() {
+        with(
+            HostedCluster::build_with_pool(3, DiskPlan::Directory),
+            async |cluster| {
+                let leads = leader(cluster, 0).await?;
+                let (dies, asked) = ((leads + 1) % 3, (leads + 2) % 3);
+                let client = cluster.client(asked)?;
+                let stays = leased_on(cluster, leads, movable("stays")).await?;
+                let mut moves = movable("moves");
+                moves.affinity.get_or_insert_default().apart_from = vec![stays.id.clone()];
+                let moves = leased_on(cluster, dies, moves).await?;
+                let hang = format!(
+                    "nas={}; bindfs --multithreaded --enable-lock-forwarding $nas $nas
+                 is_open() {{ stat -Lc %d /proc/$(pgrep -of $SERVER)/fd/* 2>/dev/null | grep -qx $(stat -c %d $nas); }}
+                 soon is_open; kill -STOP $(pgrep -x bindfs)",
+                    cluster.shared_pool()?.display()
+                );
+                script(cluster, leads, &hang).await?;
+
+                // More than the server has threads.
+                let mut hanging = Vec::new();
+                for number in 0..8 {
+                    let mut request = bare(&format!("late{number}"));
+                    request.wait = false;
+                    request.affinity = Some(Affinity {
+                        hosts: vec![cluster.name(leads)],
+                        ..Affinity::default()
+                    });
+                    hanging.push(client.create(request).await?);
+                }
+                client.until_state(&hanging[0].id, State::Starting, SOON).await?;
+                cluster.lab()[dies].power_cut()?;
+                until_elsewhere(cluster, asked, &moves, SOON).await?;
+                let (still, late) = (client.get(&stays.id).await?, client.get(&hanging[0].id).await?);
+                ensure!(still.state() == State::Running && still.pid == stays.pid, "{still:?}");
+                ensure!(late.state() == State::Starting, "nothing has hung: {late:?}");
+
+                script(cluster, leads, "kill -CONT $(pgrep -x bindfs)").await?;
+                for vm in &hanging {
+                    client.until_state(&vm.id, State::Running, SOON).await?;
+                }
+                Ok(())
+            },
+        );
+    }
+}
