@@ -4,6 +4,9 @@
 
 use std::fmt;
 
+/// A request may have a mistake every few bytes, and the answer must not grow with them.
+const MAX_PROBLEMS: usize = 100;
+
 /// One thing that is wrong.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
@@ -77,12 +80,14 @@ impl Checks {
         }
     }
 
-    /// Records a problem.
+    /// Records a problem, unless there are a hundred already.
     pub fn refuse(&mut self, field: impl Into<String>, problem: impl Into<String>) {
-        self.problems.push(Problem {
-            field: field.into(),
-            problem: problem.into(),
-        });
+        if self.problems.len() < MAX_PROBLEMS {
+            self.problems.push(Problem {
+                field: field.into(),
+                problem: problem.into(),
+            });
+        }
     }
 
     /// Returns the value, or `None` after recording its problems under `field`.
@@ -197,5 +202,12 @@ mod tests {
         checks.require_range("size", 5, 1..=5);
         checks.require_at_most("list", 2, 2);
         assert_eq!(checks.finish(7), Ok(7));
+    }
+
+    #[test]
+    fn the_list_of_problems_has_a_bound() {
+        let mut checks = Checks::of("thing");
+        checks.require_unique([0; 1000], |index| format!("names[{index}]"));
+        assert_eq!(checks.finish(()).unwrap_err().problems().len(), MAX_PROBLEMS);
     }
 }

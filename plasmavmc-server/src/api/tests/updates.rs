@@ -405,3 +405,22 @@ async fn disks_are_told_apart_by_name() {
     let smaller = change(&cluster, "web", &["disks"], with(vec![disk("root", 4)])).await;
     assert_eq!(smaller.unwrap().spec.unwrap().disks[0].size_mb, 4);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_large_request_is_refused_before_it_is_looked_at() {
+    let cluster = Played::of_hosts(1).await;
+    made(&cluster, "web").await;
+    let repeated = change(&cluster, "web", &["notes"; 2500], api::VmSpec::default()).await;
+    check_fields(repeated, &["update_mask.paths"]);
+
+    let disks = vec![super::images::made_from("unknown", 1); 100];
+    let spec = api::VmSpec {
+        disks: disks.clone(),
+        ..Default::default()
+    };
+    let request = api::CreateVmRequest { disks, ..small("many") };
+    let created = create::create(&cluster.backend, request, patient()).await;
+    for refused in [created, change(&cluster, "web", &["disks"], spec).await] {
+        check(refused, Code::InvalidArgument, "INVALID_ARGUMENT", "has 100 disks");
+    }
+}

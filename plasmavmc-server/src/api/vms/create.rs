@@ -6,7 +6,7 @@ use plasmavmc_core::ha;
 use plasmavmc_core::lifecycle::patience_ms;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
-use plasmavmc_proto::convert::spec::spec_from_api;
+use plasmavmc_proto::convert::spec::{refuse_large, spec_from_api};
 use plasmavmc_types::{
     Nic, Operation, OperationId, OperationKind, OperationState, PowerWanted, Role, VmId, VmNumber, VmRecord,
     VmRecordParts, VmSpec,
@@ -58,6 +58,7 @@ pub async fn begin(
     role: Role,
     id: VmId,
 ) -> Result<(VmId, OperationId), ApiError> {
+    spec_in(&request)?;
     let asked = asked(&request)?;
     if names_others(&request) || backend.scope.is_limited() {
         backend.catch_up().await?;
@@ -146,11 +147,13 @@ fn checked(backend: &Backend, request: &api::CreateVmRequest, vm: VmId, skipped:
     })
 }
 
-/// The specification in a request.
-pub(super) fn spec_in(request: &api::CreateVmRequest) -> Result<api::VmSpec, ApiError> {
+/// The specification in a request, unless it is too large to look at.
+pub(in crate::api) fn spec_in(request: &api::CreateVmRequest) -> Result<api::VmSpec, ApiError> {
     // Its fields have the same numbers in both messages; a test compares them.
-    api::VmSpec::decode(request.encode_to_vec().as_slice())
-        .map_err(|error| ApiError::Internal(format!("a request does not read as a specification: {error}")))
+    let spec = api::VmSpec::decode(request.encode_to_vec().as_slice())
+        .map_err(|error| ApiError::Internal(format!("a request does not read as a specification: {error}")))?;
+    refuse_large(&spec)?;
+    Ok(spec)
 }
 
 /// Checks a request, and reports everything that is wrong with it at once. `skipped` free addresses are left to others.

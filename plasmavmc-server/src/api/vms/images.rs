@@ -9,6 +9,8 @@ use crate::api::images::USUAL_POOL;
 
 /// The user of guests whose image names none.
 const USER: &str = "cloud";
+/// How many images an error lists.
+const MAX_LISTED: usize = 10;
 
 /// Completes a specification. Returns the fields that are wrong, with the reason.
 pub fn take_images(view: &ClusterView, spec: &mut api::VmSpec) -> Vec<(String, String)> {
@@ -127,10 +129,12 @@ fn unknown(view: &ClusterView, name: &str, is_iso: bool) -> String {
     let images = view.images.values().filter(|image| image.value.iso == is_iso);
     // Whoever knows the name of a copy can read a disk of somebody else.
     let images = images.filter(|image| !image.value.name.is_copy());
-    let known: Vec<&str> = images.map(|image| image.value.name.as_str()).collect();
-    let known = match known.is_empty() {
-        true => "there is none yet".to_owned(),
-        false => format!("there are: {}", known.join(", ")),
+    let mut names = images.map(|image| image.value.name.as_str());
+    let known: Vec<&str> = names.by_ref().take(MAX_LISTED).collect();
+    let known = match (known.is_empty(), names.next()) {
+        (true, _) => "there is none yet".to_owned(),
+        (false, None) => format!("there are: {}", known.join(", ")),
+        (false, Some(_)) => format!("there are: {}, and more", known.join(", ")),
     };
     let (kind, command) = match is_iso {
         true => ("ISO image", "image import"),

@@ -11,8 +11,8 @@ use plasmavmc_core::lifecycle::Rejection;
 use plasmavmc_core::migration;
 use plasmavmc_core::view::{ClusterView, Stored};
 use plasmavmc_proto::api;
-use plasmavmc_proto::convert::spec::spec_from_api;
-use plasmavmc_types::{Disk, Role, VmId, VmRecord, VmSpec, Volume};
+use plasmavmc_proto::convert::spec::{refuse_large, spec_from_api};
+use plasmavmc_types::{Checks, Disk, Role, VmId, VmRecord, VmSpec, Volume};
 
 use super::create::no_ha;
 use super::images::take_images;
@@ -80,6 +80,7 @@ fields!(
 );
 
 pub async fn update(backend: &Backend, request: api::UpdateVmRequest, caller: Caller) -> Result<api::Vm, ApiError> {
+    refuse_large_request(&request)?;
     let content = api::UpdateVmRequest {
         request_id: String::new(),
         ..request.clone()
@@ -99,6 +100,7 @@ pub async fn preview(
     request: &api::UpdateVmRequest,
     role: Role,
 ) -> Result<api::VmUpdatePreview, ApiError> {
+    refuse_large_request(request)?;
     backend.catch_up().await?;
     let (seen, spec) = next_spec(backend, request)?;
     let (vm, old) = (seen.value.id(), seen.value.spec());
@@ -110,6 +112,15 @@ pub async fn preview(
     Ok(api::VmUpdatePreview {
         at_next_start: later.unwrap_or_default(),
     })
+}
+
+/// A request is merged while the cache is locked, and each path copies its field.
+fn refuse_large_request(request: &api::UpdateVmRequest) -> Result<(), ApiError> {
+    request.spec.iter().try_for_each(refuse_large)?;
+    let mut checks = Checks::of("update");
+    let paths = request.update_mask.as_ref().map_or(0, |mask| mask.paths.len());
+    checks.require_at_most("update_mask.paths", paths, 2 * FIELDS.len());
+    Ok(checks.finish(())?)
 }
 
 enum Updated {

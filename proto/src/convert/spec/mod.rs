@@ -15,6 +15,24 @@ use crate::api;
 /// The maximum size of a specification as a message. Every change of a VM writes the whole specification and sends it
 /// to every member.
 pub const MAX_SPEC_BYTES: usize = 64 * 1024;
+/// More disks, drives and cards than any VM may have. An empty one takes two bytes, so the size does not limit them.
+const MAX_DEVICES: usize = 64;
+
+/// Refuses a specification that is too large to look at. Call it before any work that grows with a request.
+pub fn refuse_large(spec: &api::VmSpec) -> Result<(), Invalid> {
+    let (bytes, devices) = (
+        spec.encoded_len(),
+        spec.disks.len() + spec.cdroms.len() + spec.nics.len(),
+    );
+    let problem = if bytes > MAX_SPEC_BYTES {
+        format!("has {bytes} bytes, at most {MAX_SPEC_BYTES} are allowed")
+    } else if devices > MAX_DEVICES {
+        format!("has {devices} disks, CD-ROM drives and network cards, which is more than any VM may have")
+    } else {
+        return Ok(());
+    };
+    Err(Invalid::whole("VM spec", problem))
+}
 
 /// Reads a specification from a client. VMs may be given by number or name and are resolved to ids. NICs without an
 /// address get a new one.
@@ -23,11 +41,7 @@ pub fn spec_from_api(
     resolve: impl Fn(&VmRef) -> Option<VmId>,
     mut new_mac: impl FnMut() -> MacAddress,
 ) -> Result<VmSpec, Invalid> {
-    let bytes = spec.encoded_len();
-    if bytes > MAX_SPEC_BYTES {
-        let problem = format!("has {bytes} bytes, at most {MAX_SPEC_BYTES} are allowed");
-        return Err(Invalid::whole("VM spec", problem));
-    }
+    refuse_large(&spec)?;
     let find = |text: &str| {
         let reference: VmRef = text.parse().map_err(|invalid: Invalid| invalid.to_string())?;
         resolve(&reference).ok_or_else(|| format!("is {text}, and there is no such VM"))

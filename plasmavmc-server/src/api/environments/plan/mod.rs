@@ -33,6 +33,7 @@ use crate::api::backend::Backend;
 use crate::api::error::ApiError;
 use crate::api::images::Expected;
 use crate::api::networks::{self, refuse_conflict, update_between};
+use crate::api::vms::create::spec_in;
 use crate::api::vms::hear_of_bridges;
 use crate::api::vms::planned::Planner;
 
@@ -153,6 +154,11 @@ fn refuse_many(declared: &DeclaredEnvironment) -> Result<(), ApiError> {
     checks.require_at_most("vms", objects, MOST_OBJECTS);
     let scripts = declared.vms.iter().map(|vm| vm.scripts.len()).sum();
     checks.require_at_most("scripts", scripts, MOST_SCRIPTS);
+    for (at, declared) in declared.vms.iter().enumerate() {
+        if let Some(Err(ApiError::Invalid(invalid))) = declared.vm.as_ref().map(spec_in) {
+            checks.take::<()>(&format!("vms[{at}]"), Err(invalid));
+        }
+    }
     Ok(checks.finish(())?)
 }
 
