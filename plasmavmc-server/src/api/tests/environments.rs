@@ -295,7 +295,7 @@ async fn a_running_vm_says_what_waits_and_is_restarted_only_if_allowed() {
 }
 
 /// Says which volumes of a VM exist.
-async fn with_volumes(cluster: &Played, vm: VmId, volumes: BTreeSet<Volume>) {
+pub async fn with_volumes(cluster: &Played, vm: VmId, volumes: BTreeSet<Volume>) {
     let seen = cluster.cache.read(|view| view.revision_of(&Key::Status(vm)));
     let status = samples::status().edit(|fields| fields.volumes = volumes).unwrap();
     let write = Transaction::new().expect(Key::Status(vm), seen);

@@ -424,3 +424,21 @@ async fn a_large_request_is_refused_before_it_is_looked_at() {
         check(refused, Code::InvalidArgument, "INVALID_ARGUMENT", "has 100 disks");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_disk_does_not_shrink_while_it_is_read_only() {
+    let cluster = Played::of_hosts(1).await;
+    let vm: plasmavmc_types::VmId = made(&cluster, "web").await.id.parse().unwrap();
+    let with_disk = |size_mb, read_only| {
+        let disk = super::images::made_from("", size_mb);
+        let spec = api::VmSpec {
+            disks: vec![api::Disk { read_only, ..disk }],
+            ..Default::default()
+        };
+        change(&cluster, "web", &["disks"], spec)
+    };
+    with_disk(2000, false).await.unwrap();
+    let record = cluster.cache.read(|view| view.vms[&vm].record.clone()).unwrap();
+    super::environments::with_volumes(&cluster, vm, record.value.spec().own_volumes()).await;
+    check_fields(with_disk(1, true).await, &["disks[0].size_mb"]);
+}

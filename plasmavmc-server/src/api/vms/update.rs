@@ -281,7 +281,8 @@ fn with_password(spec: &VmSpec, old: &VmSpec) -> Result<VmSpec, ApiError> {
 /// size of other files is not ours to change: the specification only has to state it.
 fn refuse_shrunk(old: &VmSpec, new: &VmSpec, made: &BTreeSet<Volume>) -> Result<(), ApiError> {
     for (index, disk) in new.disks.iter().enumerate() {
-        if !disk.own_volume().is_some_and(|volume| made.contains(&volume)) {
+        // Also while the disk is read-only: it may become writable again.
+        if !made.iter().any(|volume| volume.is_at(&disk.location)) {
             continue;
         }
         let known = old.disks.iter().find(|known| known.location == disk.location);
