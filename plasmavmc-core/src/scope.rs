@@ -9,8 +9,8 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use plasmavmc_types::{
-    DiskWork, Invalid, LabelKey, LabelValue, NicNetwork, UserName, VmId, VmName, VmRecord, VmRecordParts, VmSpec,
-    VmSpecFields,
+    DiskWork, Invalid, LabelKey, LabelValue, NicNetwork, UserName, VmId, VmName, VmRecord, VmRecordParts, VmRef,
+    VmSpec, VmSpecFields,
 };
 
 use crate::code::Code;
@@ -201,6 +201,14 @@ impl Scope {
             false => write,
         })
     }
+}
+
+/// Finds a VM that a specification refers to, in a view from [`Scope::told`]. A rule about a VM binds that one too, so
+/// knowing the id of a hidden VM is not enough. References that the specification had `before` stay valid.
+pub fn find_referenced(told: &ClusterView, reference: &VmRef, before: Option<&VmSpec>) -> Option<VmId> {
+    let is_hidden = |vm: VmId| told.vm_name(vm) == OTHER && told.names.values().all(|named| named.value != vm);
+    let is_had = |vm: &VmId| before.is_some_and(|before| before.referenced_vms().contains(vm));
+    told.find(reference).filter(|vm| !is_hidden(*vm) || is_had(vm))
 }
 
 fn spec_of(view: &ClusterView, vm: VmId) -> Option<&VmSpec> {

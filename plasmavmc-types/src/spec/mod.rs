@@ -17,7 +17,7 @@ use std::ops::Deref;
 use serde::{Deserialize, Serialize};
 
 use crate::invalid::Checks;
-use crate::{Invalid, LabelKey, LabelValue, PoolName, ShortName, VmName};
+use crate::{Invalid, LabelKey, LabelValue, PoolName, ShortName, VmId, VmName};
 
 pub use cloud_init::{CloudInit, PasswordHash, SshKey};
 pub use disk::{BackingImage, Cdrom, Disk, DiskAio, DiskBus, DiskCache, DiskDiscard, DiskFormat, DiskLocation, Volume};
@@ -275,6 +275,13 @@ impl VmSpec {
             std::iter::once(&disk.location).chain(backing)
         });
         disks.chain(self.0.cdroms.iter().filter_map(|cdrom| cdrom.image.as_ref()))
+    }
+
+    /// The VMs that this one depends on, or has an affinity rule about.
+    pub fn referenced_vms(&self) -> BTreeSet<VmId> {
+        let needed = self.0.depends_on.iter().map(|needed| needed.vm);
+        let others = self.0.affinity.vms().into_iter().flat_map(|(_, vms)| vms);
+        needed.chain(others.copied()).collect()
     }
 
     /// The pools of all volumes, each once.

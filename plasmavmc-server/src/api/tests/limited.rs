@@ -259,3 +259,37 @@ async fn calls_at_the_same_time_do_not_exceed_a_quota_together() {
     check(grow(129).await, Code::ResourceExhausted, "QUOTA_EXCEEDED", remedy);
     grow(128).await.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_limited_user_makes_no_rule_about_a_vm_of_somebody_else() {
+    let cluster = Played::of_hosts(1).await;
+    let bob = bob(&cluster, Amounts::default()).await;
+    let other = made(&cluster, "other").await;
+    made_by(&bob, "his").await.unwrap();
+    let affinity = Some(api::Affinity {
+        apart_from: vec![other.id],
+        ..Default::default()
+    });
+    let request = api::CreateVmRequest {
+        affinity: affinity.clone(),
+        ..small("blocker")
+    };
+    check_fields(
+        create::create(&bob, request, patient()).await,
+        &["affinity.apart_from[0]"],
+    );
+    let apart = api::VmSpec {
+        affinity,
+        ..Default::default()
+    };
+    let refused = change_as(&bob, "his", "affinity", apart.clone()).await;
+    check(
+        refused,
+        Code::InvalidArgument,
+        "INVALID_ARGUMENT",
+        "there is no such VM",
+    );
+    // The rule of an admin does not keep him from changing his VM.
+    change(&cluster, "his", &["affinity"], apart).await.unwrap();
+    change_as(&bob, "his", "labels", owned("bob")).await.unwrap();
+}

@@ -4,6 +4,7 @@ use plasmavmc_core::addresses::with_addresses;
 use plasmavmc_core::copies::record;
 use plasmavmc_core::ha;
 use plasmavmc_core::lifecycle::patience_ms;
+use plasmavmc_core::scope::find_referenced;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
 use plasmavmc_proto::convert::spec::{refuse_large, spec_from_api};
@@ -178,7 +179,11 @@ pub(super) fn specified(
         let keys = view.settings().ssh_keys;
         cloud_init.ssh_keys = keys.into_iter().map(String::from).collect();
     }
-    let spec = spec_from_api(spec, |reference| view.find(reference), || new_mac(view));
+    let spec = spec_from_api(
+        spec,
+        |reference| find_referenced(view, reference, None),
+        || new_mac(view),
+    );
     let spec = spec.and_then(|spec| with_addresses(view, &spec, Some(vm), skipped as usize));
     let number = match request.vmid {
         0 => None,

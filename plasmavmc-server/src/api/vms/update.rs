@@ -9,6 +9,7 @@ use plasmavmc_core::copies::record;
 use plasmavmc_core::devices::Difference;
 use plasmavmc_core::lifecycle::Rejection;
 use plasmavmc_core::migration;
+use plasmavmc_core::scope::find_referenced;
 use plasmavmc_core::view::{ClusterView, Stored};
 use plasmavmc_proto::api;
 use plasmavmc_proto::convert::spec::{refuse_large, spec_from_api};
@@ -232,7 +233,12 @@ pub(super) fn merged(
     if let Some((field, problem)) = take_images(view, &mut merged).into_iter().next() {
         return Err(ApiError::Field { field, problem });
     }
-    let spec = spec_from_api(merged, |reference| view.find(reference), || new_mac(view))?.ordered_as(old);
+    let spec = spec_from_api(
+        merged,
+        |reference| find_referenced(view, reference, Some(old)),
+        || new_mac(view),
+    )?
+    .ordered_as(old);
     let spec = with_password(&with_addresses(view, &spec, Some(id), 0)?, old)?;
     // For `apply` and previews, which store no record.
     record.value.with_spec(spec.clone())?;

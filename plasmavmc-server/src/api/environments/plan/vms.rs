@@ -471,8 +471,8 @@ impl Planning<'_> {
 
     /// Why a VM changes whose specification looks the same.
     fn hidden_change(&self, old: &VmSpec, new: &VmSpec) -> String {
-        let known = named_in(old);
-        let remade = named_in(new).into_iter().filter(|vm| !known.contains(vm));
+        let known = old.referenced_vms();
+        let remade = new.referenced_vms().into_iter().filter(|vm| !known.contains(vm));
         let remade = remade.map(|vm| format!("it refers to VM {}, which is created again", self.draft.vm_name(vm)));
         let password = (secret_of(old) != secret_of(new)).then(|| "it gets another password".to_owned());
         let reasons: Vec<String> = password.into_iter().chain(remade).collect();
@@ -560,19 +560,6 @@ impl Planning<'_> {
         }
         shown
     }
-}
-
-/// All VMs that a specification refers to.
-fn named_in(spec: &VmSpec) -> BTreeSet<VmId> {
-    let needed = spec.depends_on.iter().map(|needed| needed.vm);
-    let affinity = &spec.affinity;
-    let others = [
-        &affinity.apart_from,
-        &affinity.together_with,
-        &affinity.prefer_apart_from,
-        &affinity.prefer_together_with,
-    ];
-    needed.chain(others.into_iter().flatten().copied()).collect()
 }
 
 /// The hash of the password, which is not shown.
