@@ -56,10 +56,13 @@ impl ImageDigest {
         Self(bytes)
     }
 
+    /// How the names of the files of images begin.
+    pub const VOLUME_PREFIX: &'static str = "image-";
+
     /// The name of the image's file in every pool.
     pub fn volume(&self) -> ShortName {
         let digits = &self.to_string()[..DIGITS_IN_NAME];
-        ShortName::new(format!("image-{digits}")).expect("hexadecimal digits are allowed in a name")
+        ShortName::new(format!("{}{digits}", Self::VOLUME_PREFIX)).expect("hexadecimal digits are allowed in a name")
     }
 }
 

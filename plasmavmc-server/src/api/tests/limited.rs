@@ -293,3 +293,29 @@ async fn a_limited_user_makes_no_rule_about_a_vm_of_somebody_else() {
     change(&cluster, "his", &["affinity"], apart).await.unwrap();
     change_as(&bob, "his", "labels", owned("bob")).await.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_limited_user_reads_images_and_no_other_files_of_a_pool() {
+    let cluster = Played::of_hosts(1).await;
+    cluster.write(Transaction::new().create(samples::image())).await;
+    let bob = bob(&cluster, Amounts::default()).await;
+    made_by(&bob, "his").await.unwrap();
+    let with_disk = |disk| {
+        let spec = api::VmSpec {
+            disks: vec![disk],
+            ..Default::default()
+        };
+        change_as(&bob, "his", "disks", spec)
+    };
+    let file = api::Disk {
+        read_only: true,
+        ..super::images::made_from("", 1)
+    };
+    check(
+        with_disk(file).await,
+        Code::PermissionDenied,
+        "NEEDS_FULL_VIEW",
+        "no image of the cluster",
+    );
+    with_disk(super::images::made_from("debian-12", 0)).await.unwrap();
+}

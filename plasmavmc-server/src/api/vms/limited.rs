@@ -1,7 +1,7 @@
 //! What a user who is limited to the VMs with one label may not do with them.
 
 use plasmavmc_core::scope::Scope;
-use plasmavmc_types::{Disk, VmName, VmSpec};
+use plasmavmc_types::{Disk, DiskLocation, ImageDigest, VmName, VmSpec};
 
 use crate::api::backend::Backend;
 use crate::api::error::ApiError;
@@ -14,7 +14,7 @@ pub fn label(scope: &Scope, request: &mut plasmavmc_proto::api::CreateVmRequest)
     }
 }
 
-/// Refuses a VM that the user would not see, and disks of deleted VMs, whose owner nobody knows any more.
+/// Refuses a VM that the user would not see, and what has no known owner: files in pools, and disks of deleted VMs.
 pub fn refuse_escape(scope: &Scope, wanted: &VmSpec, before: Option<&VmSpec>) -> Result<(), ApiError> {
     let Scope::Only { key, value, .. } = scope else {
         return Ok(());
@@ -24,6 +24,12 @@ pub fn refuse_escape(scope: &Scope, wanted: &VmSpec, before: Option<&VmSpec>) ->
             field: format!("labels.{key}"),
             problem: format!("must be {value}: you are limited to VMs with this label"),
         });
+    }
+    let known = before.map(pool_files).unwrap_or_default();
+    if pool_files(wanted).iter().any(|file| !known.contains(file)) {
+        return Err(ApiError::NeedsFullView(
+            "give a VM a file of a pool that is no image of the cluster",
+        ));
     }
     let had = before.map_or(&[][..], |before| before.disks.as_slice());
     let mut kept = wanted.disks.iter().filter(|disk| disk.kept_from.is_some());
@@ -35,6 +41,26 @@ pub fn refuse_escape(scope: &Scope, wanted: &VmSpec, before: Option<&VmSpec>) ->
         true => Ok(()),
         false => Err(ApiError::NeedsFullView("give a VM the disks of a deleted one")),
     }
+}
+
+/// The files that a VM reads and that somebody has put into a pool by hand.
+fn pool_files(spec: &VmSpec) -> Vec<&DiskLocation> {
+    let read = spec
+        .disks
+        .iter()
+        .filter(|disk| disk.read_only)
+        .map(|disk| &disk.location);
+    let backing = spec
+        .disks
+        .iter()
+        .flat_map(|disk| &disk.backing)
+        .map(|image| &image.location);
+    let discs = spec.cdroms.iter().filter_map(|drive| drive.image.as_ref());
+    let is_by_hand = |file: &&DiskLocation| match file {
+        DiskLocation::Volume { volume, .. } => !volume.as_str().starts_with(ImageDigest::VOLUME_PREFIX),
+        DiskLocation::File { .. } => false,
+    };
+    read.chain(backing).chain(discs).filter(is_by_hand).collect()
 }
 
 /// The refusal of a name that another VM has. Only those who see this VM can change or delete it.

@@ -30,7 +30,7 @@ const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
 const SILENCE: Duration = Duration::from_secs(30);
 const PIECE_BYTES: usize = 256 << 10;
 /// The names of all images begin with this: see [`ImageDigest::volume`].
-const IMAGE: &str = "image-";
+const IMAGE: &str = plasmavmc_types::ImageDigest::VOLUME_PREFIX;
 /// How many pieces may be on their way.
 const QUEUE: usize = 8;
 
