@@ -9,7 +9,7 @@
 mod scripts;
 mod steps;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +18,7 @@ use futures::stream::{self, BoxStream};
 use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use plasmavmc_core::code::Code;
+use plasmavmc_core::scope::Scope;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::apply_environment_response::State;
 use plasmavmc_proto::api::{ApplyEnvironmentRequest, ApplyEnvironmentResponse};
@@ -44,6 +45,8 @@ use crate::task;
 
 /// The most environments that one server works on.
 const AT_ONCE: usize = 32;
+/// The most of these that one limited user has.
+const AT_ONCE_PER_USER: usize = 4;
 /// How many calls one of them makes at the same time, and how many scripts it runs.
 const CALLS: usize = 8;
 /// How often the progress is written down, and how often to look whether the work is cancelled.
@@ -56,14 +59,14 @@ pub type Output = BoxStream<'static, Result<ApplyEnvironmentResponse, Status>>;
 /// The environments that this server works on. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub struct Applying {
-    running: Arc<Mutex<BTreeSet<OperationId>>>,
+    running: Arc<Mutex<BTreeMap<OperationId, Scope>>>,
     tasks: TaskTracker,
 }
 
 /// The right to work on an environment, returned when it is dropped.
 struct Turn {
     id: OperationId,
-    running: Arc<Mutex<BTreeSet<OperationId>>>,
+    running: Arc<Mutex<BTreeMap<OperationId, Scope>>>,
 }
 
 impl Drop for Turn {
@@ -73,12 +76,15 @@ impl Drop for Turn {
 }
 
 impl Applying {
-    fn take(&self, id: OperationId) -> Result<Turn, ApiError> {
+    fn take(&self, id: OperationId, scope: &Scope) -> Result<Turn, ApiError> {
         let mut running = self.running.lock();
         if running.len() >= AT_ONCE {
             return Err(ApiError::TooManyRequests);
         }
-        running.insert(id);
+        if scope.is_limited() && running.values().filter(|other| *other == scope).count() >= AT_ONCE_PER_USER {
+            return Err(EnvironmentError::TooMany(AT_ONCE_PER_USER).into());
+        }
+        running.insert(id, scope.clone());
         let running = Arc::clone(&self.running);
         Ok(Turn { id, running })
     }
@@ -118,7 +124,7 @@ fn left(backend: &Backend) -> Vec<(OperationId, ShortName)> {
     backend.cache.read(|view| {
         let running = backend.applying.running.lock();
         let own = view.jobs.values().map(|job| &job.value);
-        let own = own.filter(|job| job.host == backend.host && !job.is_ended() && !running.contains(&job.id));
+        let own = own.filter(|job| job.host == backend.host && !job.is_ended() && !running.contains_key(&job.id));
         let left = own.filter_map(|job| match &job.task {
             Task::ApplyEnvironment { environment } => Some((job.id, environment.clone())),
             _ => None,
@@ -155,7 +161,7 @@ pub async fn apply(
     }
     let permit = backend.watch_permit()?;
     let id = OperationId::from_uuid(Uuid::new_v4());
-    let turn = backend.applying.take(id)?;
+    let turn = backend.applying.take(id, &backend.scope)?;
     begin(&backend, &plan, &caller.who, id).await?;
     let run = Run {
         id,
@@ -205,6 +211,9 @@ async fn begin(backend: &Backend, plan: &Plan, who: &str, id: OperationId) -> Re
             };
             return Err(error.into());
         }
+        if known.is_some_and(|known| is_of_others(view, &backend.scope, &known.value)) {
+            return Err(EnvironmentError::OfOthers(plan.name.to_string()).into());
+        }
         let host = view.hosts.get(&backend.host);
         if host.is_some_and(|host| host.is_witness()) {
             return Err(ApiError::Witness);
@@ -245,6 +254,16 @@ async fn begin(backend: &Backend, plan: &Plan, who: &str, id: OperationId) -> Re
         ))
     });
     begins.await
+}
+
+/// Whether an environment has VMs, and the caller sees none of them. Applying it would keep its owners waiting.
+fn is_of_others(view: &ClusterView, scope: &Scope, known: &Environment) -> bool {
+    let objects = what_exists(view, known).objects;
+    let mut vms = objects.iter().filter_map(|object| match object {
+        EnvironmentObject::Vm { id, .. } => Some(*id),
+        _ => None,
+    });
+    vms.clone().next().is_some() && !vms.any(|vm| scope.sees(view, vm))
 }
 
 /// The record without objects that are gone, or that could not be created.

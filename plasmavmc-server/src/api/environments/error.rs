@@ -18,6 +18,10 @@ pub enum EnvironmentError {
     /// Its operation would tell of VMs that the caller does not see.
     #[error("somebody else applies an environment of the name {0}: wait, or choose another name")]
     Elsewhere(String),
+    #[error("somebody else has an environment of the name {0}: choose another name")]
+    OfOthers(String),
+    #[error("you apply {0} environments on this server already: wait for the end of one")]
+    TooMany(usize),
     #[error("the cluster has changed since this plan was made: look at the new plan, and apply that")]
     PlanChanged,
     #[error("{what} needs `{needs}`, which is not given: {reason}")]
@@ -41,6 +45,8 @@ impl EnvironmentError {
         match self {
             Self::NotFound(_) => (Code::NotFound, "ENVIRONMENT_NOT_FOUND"),
             Self::UnderWay { .. } | Self::Elsewhere(_) => (Code::Aborted, "UNDER_WAY"),
+            Self::OfOthers(_) => (Code::AlreadyExists, "NAME_TAKEN"),
+            Self::TooMany(_) => (Code::ResourceExhausted, "TOO_MANY_REQUESTS"),
             Self::PlanChanged => (Code::Aborted, "PLAN_CHANGED"),
             Self::Needs { .. } => (Code::FailedPrecondition, "CHANGE_NEEDS_FLAG"),
             Self::NotComplete { .. } => (Code::FailedPrecondition, "NOT_COMPLETE"),

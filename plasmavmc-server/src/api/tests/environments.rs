@@ -558,7 +558,12 @@ async fn a_limited_user_applies_to_own_vms_only() {
     check(taken, Code::AlreadyExists, "NAME_TAKEN", "choose another one");
     assert!(list(&bob).await.unwrap().environments.is_empty());
 
-    assert_eq!(done(&bob, &shop([off("his")])).await, ["create vm his"]);
+    let blocking = begun(&bob, &Arc::default(), &shop([off("his")])).await.map(drop);
+    check(blocking, Code::AlreadyExists, "NAME_TAKEN", "has an environment");
+
+    let mut his = off("his");
+    his.labels.insert("owner".to_owned(), "bob".to_owned());
+    assert_eq!(done(backend, &shop([his])).await, ["create vm his"]);
     assert_eq!(done(&bob, &shop([off("his")])).await.len(), 0);
     // Everybody may hear of networks.
     let seen = list(&bob).await.unwrap().environments.remove(0).objects;
@@ -575,4 +580,29 @@ async fn a_limited_user_applies_to_own_vms_only() {
     network.environment.as_mut().unwrap().networks = vec![private("blue", "")];
     let refused = planned(&bob, Role::Operator, &Guests::default(), &network).await;
     check(refused, Code::PermissionDenied, "NEEDS_ADMIN", "create network blue");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_limited_user_takes_few_turns_and_passes_no_vm_off_as_that_of_an_admin() {
+    let (cluster, _controller) = Played::led(1).await;
+    let bob = bob(&cluster, Amounts::default()).await;
+    let slow = |at: u32| {
+        let mut request = shop([small(&format!("web{at}"))]);
+        let environment = request.environment.as_mut().unwrap();
+        environment.name = format!("slow{at}");
+        environment.vms[0].scripts = vec![script("slow", "hang", "")];
+        request
+    };
+    for at in 0..4 {
+        drop(begun(&bob, &Arc::default(), &slow(at)).await.unwrap());
+    }
+    let fifth = begun(&bob, &Arc::default(), &slow(4)).await.map(drop);
+    check(fifth, Code::ResourceExhausted, "TOO_MANY_REQUESTS", "4 environments");
+    done(&cluster.backend, &shop([off("hers")])).await;
+
+    cluster
+        .until("created", |view| (view.vms.len() == 5).then_some(()))
+        .await;
+    let takeover = plan(&cluster.backend, &shop([small("web0")])).await;
+    check(takeover, Code::InvalidArgument, "INVALID_ARGUMENT", "a VM of user bob");
 }

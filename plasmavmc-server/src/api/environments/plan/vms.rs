@@ -9,6 +9,7 @@ use plasmavmc_core::devices::Difference;
 use plasmavmc_core::environment::{failed_start, in_order};
 use plasmavmc_core::exposed;
 use plasmavmc_core::lifecycle::refuse_protected;
+use plasmavmc_core::scope::Scope;
 use plasmavmc_core::view::{ClusterView, Stored};
 use plasmavmc_core::volumes::{Owner, owner_of};
 use plasmavmc_proto::api::planned_change::Action;
@@ -413,6 +414,7 @@ impl Planning<'_> {
         }
         self.take_ports(vm.id, &update.spec, old)?;
         if is_changed && !self.has_created(vm.id) {
+            self.refuse_takeover(old, &update.spec)?;
             self.notes.push(format!(
                 "VM {0} was not created by this environment. It loses what the files leave out: 'plasmavmc export vm \
                  {0}' prints all that it has",
@@ -455,6 +457,28 @@ impl Planning<'_> {
             self.last_restart = Some(at);
         }
         self.made(&vm.name, at);
+        Ok(())
+    }
+
+    /// A limited user may have created a VM of a declared name. With its disks, it would get the secrets of the files.
+    fn refuse_takeover(&self, old: &VmSpec, new: &VmSpec) -> Result<(), ApiError> {
+        for (name, known) in &self.view.users {
+            let scope = Scope::of(name, &known.value);
+            if let Scope::Only { key, value, .. } = &scope
+                && scope.has(old)
+                && !scope.has(new)
+                && !self.planner.scope.is_limited()
+            {
+                return Err(ApiError::Field {
+                    field: "name".to_owned(),
+                    problem: format!(
+                        "is {}, which is a VM of user {name}. Choose another name, or declare its label \
+                         {key}={value}. To take over this VM with its disks, remove that label from it first",
+                        old.name
+                    ),
+                });
+            }
+        }
         Ok(())
     }
 
