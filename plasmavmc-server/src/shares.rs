@@ -8,6 +8,9 @@ use std::sync::Arc;
 use chainfire::transport::client_network;
 use parking_lot::Mutex;
 
+/// How much of an answer may wait for its client before it counts as one more stream.
+const BYTES_PER_STREAM: usize = 256 << 10;
+
 /// A shared resource of limited size. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Stock {
@@ -69,6 +72,11 @@ impl Share {
         self.amount += amount;
         true
     }
+
+    /// Takes as many more streams as an answer of this size is worth, since the client may never read it.
+    pub fn grow_for_answer(&mut self, bytes: usize) -> bool {
+        self.grow(bytes / BYTES_PER_STREAM)
+    }
 }
 
 impl Drop for Share {
@@ -103,5 +111,15 @@ mod tests {
         assert!(take("10.0.0.2:1").is_some());
         drop(other);
         assert_eq!(stock.taken.lock().by_client.len(), 0);
+    }
+
+    #[test]
+    fn large_answers_count_as_several_streams() {
+        let stock = Stock::of(1000);
+        let waiting = std::iter::from_fn(|| {
+            let mut share = stock.take(None)?;
+            share.grow_for_answer(4 << 20).then_some(share)
+        });
+        assert_eq!(waiting.collect::<Vec<_>>().len(), 29);
     }
 }

@@ -15,7 +15,7 @@ use futures::{FutureExt, StreamExt};
 use plasmavmc_core::scope::Scope;
 use plasmavmc_core::view::{ClusterView, Heard};
 use plasmavmc_types::{HostId, Invalid, VmId, VmRef};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -36,6 +36,8 @@ const TRIES: u32 = 8;
 type Decide<'a> = dyn FnMut(&ClusterView) -> Result<Option<Transaction>, ApiError> + Send + 'a;
 /// The most open watches of VMs, events and operations on one server.
 const WATCHES: usize = 1000;
+/// How many watches read the history of the store at the same time.
+const REPLAYS: usize = 4;
 /// The most open consoles. Operators need them when something is wrong, so watches do not count against this limit.
 const CONSOLES: usize = 1000;
 /// The most connections to guests that other servers forward to this one. Exposed ports may have many, so these do not
@@ -58,6 +60,8 @@ pub struct Backend {
     pub applying: Applying,
     /// Held while an environment is planned, which keeps a processor busy.
     pub planning: Arc<tokio::sync::Mutex<()>>,
+    /// Held while the history of the store is read, which takes megabytes.
+    pub replaying: Arc<Semaphore>,
     watches: Stock,
     consoles: Stock,
     connections: Stock,
@@ -83,6 +87,7 @@ impl Backend {
             numbers: Numbers::default(),
             applying: Applying::default(),
             planning: Arc::default(),
+            replaying: Arc::new(Semaphore::new(REPLAYS)),
             stop,
             watches: Stock::of(WATCHES),
             consoles: Stock::of(CONSOLES),

@@ -10,6 +10,7 @@ use plasmavmc_proto::api;
 use plasmavmc_proto::api::WatchEventsRequest;
 use plasmavmc_proto::api::event_service_server::EventService;
 use plasmavmc_types::{HostId, Role, VmId};
+use prost::Message;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
@@ -64,17 +65,23 @@ pub(super) async fn watch(
         _ if !request.by.is_empty() => calls,
         from => history::between(&backend, from, revision).await?,
     };
-    let seen = seen.before(&past);
+    let mut seen = seen.before(&past);
     let (sender, receiver) = mpsc::channel(QUEUE);
-    let teller = Teller {
+    let mut teller = Teller {
         backend,
         vm,
         host,
         by: request.by,
         sees_callers: role >= Role::Admin,
         sender,
-        _permit: permit,
+        permit,
     };
+    // Changes contain whole specifications, so only their events wait for the client.
+    let past = teller.events(&past, &times_of_past(&past), &mut seen);
+    let bytes = past.iter().map(|event| size_of_val(event) + event.encoded_len()).sum();
+    if !teller.permit.grow_for_answer(bytes) {
+        return Err(ApiError::TooManyRequests);
+    }
     task::spawn(teller.run(past, changes, seen));
     Ok(receiver)
 }
@@ -102,14 +109,14 @@ struct Teller {
     by: String,
     sees_callers: bool,
     sender: mpsc::Sender<Outcome>,
-    _permit: Share,
+    permit: Share,
 }
 
 /// The client has gone, or does not read.
 struct Gone;
 
 impl Teller {
-    async fn run(self, past: Vec<Change>, changes: Changes, seen: SeenVms) {
+    async fn run(self, past: Vec<api::Event>, changes: Changes, seen: SeenVms) {
         let error = tokio::select! {
             () = self.sender.closed() => return,
             () = self.backend.stop.cancelled() => ApiError::Stopping,
@@ -122,14 +129,14 @@ impl Teller {
         let _ = self.sender.try_send(Err(error.into()));
     }
 
-    async fn stream(&self, past: Vec<Change>, mut changes: Changes, mut seen: SeenVms) -> Result<ApiError, Gone> {
-        self.tell(&past, &times_of_past(&past), &mut seen).await?;
+    async fn stream(&self, past: Vec<api::Event>, mut changes: Changes, mut seen: SeenVms) -> Result<ApiError, Gone> {
+        self.tell(past).await?;
         loop {
             match changes.next().await {
                 Ok(batch) => {
                     let now_ms = wall_ms();
                     let times: Vec<u64> = batch.iter().map(|change| at_ms(change).unwrap_or(now_ms)).collect();
-                    self.tell(&batch, &times, &mut seen).await?;
+                    self.tell(self.events(&batch, &times, &mut seen)).await?;
                 }
                 Err(ChangesError::Lagged { .. }) => return Ok(ApiError::FellBehind),
                 Err(ChangesError::Stopped) => return Ok(ApiError::Stopping),
@@ -137,8 +144,8 @@ impl Teller {
         }
     }
 
-    async fn tell(&self, changes: &[Change], at_ms: &[u64], seen: &mut SeenVms) -> Result<(), Gone> {
-        let told = self.backend.cache.read(|view| {
+    fn events(&self, changes: &[Change], at_ms: &[u64], seen: &mut SeenVms) -> Vec<api::Event> {
+        self.backend.cache.read(|view| {
             let (mut told, mut times) = (Vec::<api::Event>::new(), at_ms.iter());
             for transaction in changes.chunk_by(|one, next| one.revision == next.revision) {
                 // All of it first: the operation that creates a VM may come before the VM.
@@ -153,8 +160,11 @@ impl Teller {
                 }
             }
             told
-        });
-        for event in told {
+        })
+    }
+
+    async fn tell(&self, events: Vec<api::Event>) -> Result<(), Gone> {
+        for event in events {
             self.sender
                 .send_timeout(Ok(event), SEND_WITHIN)
                 .await

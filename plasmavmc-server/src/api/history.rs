@@ -31,6 +31,7 @@ pub async fn between(backend: &Backend, from: u64, upto: u64) -> Result<Vec<Chan
 }
 
 async fn told(backend: &Backend, from: u64, upto: u64) -> Result<Vec<Change>, ApiError> {
+    let _turn = backend.replaying.acquire().await;
     let gone = |error: KvError| match error {
         KvError::Compacted { .. } | KvError::SlowWatcher { .. } => ApiError::RevisionGone { asked: from },
         error => error.into(),

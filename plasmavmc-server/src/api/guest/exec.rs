@@ -9,7 +9,7 @@ use plasmavmc_proto::api::{self, ExecInGuestRequest, ExecInGuestResponse, exec_e
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::{Output, answers, machine_of, refused};
 use crate::api::Member;
@@ -27,7 +27,7 @@ const OUTPUT_BYTES: usize = 2 << 20;
 /// the call because the program takes long.
 pub async fn exec(
     place: &Member,
-    permit: Share,
+    mut permit: Share,
     request: ExecInGuestRequest,
 ) -> Result<Output<ExecInGuestResponse>, ApiError> {
     let within = time_of(&request)?;
@@ -43,7 +43,6 @@ pub async fn exec(
     let stop = place.backend.stop.clone();
     let (sender, output) = mpsc::channel(QUEUE);
     task::spawn(async move {
-        let _permit = permit;
         let name = machine.state().borrow().spec.name.to_string();
         // Also for a client that has gone: the agent keeps the output until somebody takes it.
         let outcome = tokio::select! {
@@ -51,6 +50,15 @@ pub async fn exec(
             () = stop.cancelled() => Err(ApiError::Stopping),
             () = gone(&machine) => Err(no_connection(&name, "its QEMU has ended")),
         };
+        let outcome = outcome.and_then(|outcome| {
+            let has_room = permit.grow_for_answer(outcome.stdout.bytes.len() + outcome.stderr.bytes.len());
+            has_room.then_some(outcome).ok_or_else(|| ApiError::Guest {
+                code: Code::ResourceExhausted,
+                reason: "TOO_MANY_CONSOLES",
+                message: "the program has ended, but its output was dropped: too much other output is unread"
+                    .to_owned(),
+            })
+        });
         let sent = async {
             for message in messages(outcome) {
                 if sender.send(message).await.is_err() {
