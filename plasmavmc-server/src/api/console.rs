@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{self, BoxStream};
-use futures::{FutureExt, StreamExt};
+use futures::{FutureExt, Stream, StreamExt};
 use plasmavmc_kvm::channel::Watched;
 use plasmavmc_proto::api::{
     CheckGuestRequest, DescribeGuestRequest, ExecInGuestRequest, ExecInGuestResponse, GuestHealth, GuestInfo,
@@ -290,7 +290,10 @@ pub fn passed_on<T: Send + 'static>(
 }
 
 /// What the client sends, until it disconnects.
-pub fn sent<T: Send + 'static>(first: T, mut input: Streaming<T>) -> ReceiverStream<T> {
+pub fn sent<T: Send + 'static>(
+    first: T,
+    mut input: impl Stream<Item = Result<T, Status>> + Send + Unpin + 'static,
+) -> ReceiverStream<T> {
     let (sender, sent) = mpsc::channel(QUEUE);
     task::spawn(async move {
         let mut next = Some(first);
@@ -300,7 +303,7 @@ pub fn sent<T: Send + 'static>(first: T, mut input: Streaming<T>) -> ReceiverStr
             }
             next = tokio::select! {
                 () = sender.closed() => return,
-                message = input.message() => message.ok().flatten(),
+                message = input.next() => message.and_then(Result::ok),
             };
         }
     });
@@ -540,7 +543,7 @@ impl Node for NodeService {
         let permit = self.permit(&request)?;
         let mut input = request.into_inner();
         let first = first_of(&mut input, |first| &first.id).await?;
-        let written = guest::write(&self.place, permit, first, input).await?;
+        let written = guest::write(&self.place, permit, first, input.boxed()).await?;
         Ok(Response::new(written))
     }
 

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use futures::StreamExt;
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
 use plasmavmc_kvm::guest::{FileError, Found, NewFile, look};
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::qga::OpenFile;
@@ -13,7 +14,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Status};
 
 use super::{Output, answers, machine_of, refused};
 use crate::api::Member;
@@ -25,6 +26,9 @@ use crate::task;
 /// The agent copies some megabytes per second, so larger files would take hours.
 const MOST_BYTES: u64 = 4 << 30;
 const PART_WITHIN: Duration = Duration::from_secs(30);
+
+/// The pieces of a file after the first one.
+type Input = BoxStream<'static, Result<WriteGuestFileRequest, Status>>;
 
 fn check_path(path: &str) -> Result<(), ApiError> {
     match path.starts_with('/') && !path.ends_with('/') && !path.chars().any(char::is_control) {
@@ -131,7 +135,7 @@ pub async fn write(
     place: &Member,
     permit: Share,
     first: WriteGuestFileRequest,
-    input: Streaming<WriteGuestFileRequest>,
+    input: Input,
 ) -> Result<WriteGuestFileResponse, ApiError> {
     check_path(&first.path)?;
     check_size(&first.path, first.file_bytes.unwrap_or_default())?;
@@ -157,7 +161,7 @@ pub async fn write(
 async fn receive(
     machine: &Machine,
     mut first: WriteGuestFileRequest,
-    input: Streaming<WriteGuestFileRequest>,
+    input: Input,
     stop: &CancellationToken,
 ) -> Result<u64, ApiError> {
     let begun = NewFile::begin(machine.agent(), &first.path).await;
@@ -179,7 +183,7 @@ async fn copy(
     machine: &Machine,
     file: &mut NewFile<'_>,
     first: &mut WriteGuestFileRequest,
-    mut input: Streaming<WriteGuestFileRequest>,
+    mut input: Input,
     stop: &CancellationToken,
 ) -> Result<u64, ApiError> {
     let mut data = std::mem::take(&mut first.data);
@@ -191,7 +195,7 @@ async fn copy(
         written.map_err(|error| failed(machine, &error))?;
         let next = tokio::select! {
             () = stop.cancelled() => return Err(ApiError::Stopping),
-            next = timeout(TAKEN_WITHIN, input.message()) => next.map_err(|_| ApiError::RequestLate(TAKEN_WITHIN))?,
+            next = timeout(TAKEN_WITHIN, input.try_next()) => next.map_err(|_| ApiError::RequestLate(TAKEN_WITHIN))?,
         };
         data = match next? {
             Some(message) => message.data,

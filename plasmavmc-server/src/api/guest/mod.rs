@@ -10,6 +10,7 @@ mod files;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::StreamExt;
 use futures::stream::BoxStream;
 use plasmavmc_kvm::guest::{self, ANSWERS_WITHIN, Finding, Health, Installed, Trouble, why_silent};
 use plasmavmc_kvm::machine::Machine;
@@ -278,6 +279,7 @@ impl GuestService for Api {
         let mut first = first_of(&mut input, |first| &first.id).await?;
         let owner = find_owner(&place, &backend, &first.id, no_connection).await?;
         first.id = owner.vm.to_string();
+        let input = backend.while_seen(owner.vm, input.boxed());
         if owner.host == place.backend.host {
             return Ok(Response::new(write(&place, permit, first, input).await?));
         }
