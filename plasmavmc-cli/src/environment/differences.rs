@@ -3,9 +3,9 @@
 
 use std::fmt;
 
-use super::plan::printable;
 use crate::fields::{Described, Node, chosen, descriptor, node_of};
 use crate::parse::show_size_mb;
+use crate::show::printable;
 
 /// Longer texts, such as scripts, are not shown.
 const LONGEST_TEXT: usize = 60;

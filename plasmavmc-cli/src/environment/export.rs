@@ -6,7 +6,6 @@ use plasmavmc_proto::api::{
     Image, ListImagesRequest, ListNetworksRequest, ListOffersRequest, ListVmsRequest, Network, Vm, VmSpec,
 };
 
-use super::plan::printable;
 use super::read::{NAMED, REPORTED};
 use super::usual::without_usual;
 use crate::context::Context;
@@ -14,6 +13,7 @@ use crate::failure::Failure;
 use crate::fields::{Described, Mapping, Node, chosen, descriptor, node_of};
 use crate::parse::{format_of_file, show_size_mb};
 use crate::show::print;
+use crate::show::printable;
 use crate::vm::all_vms;
 
 const KINDS: [&str; 3] = ["vm", "network", "image"];

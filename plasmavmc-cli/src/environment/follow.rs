@@ -11,12 +11,13 @@ use plasmavmc_proto::api::apply_environment_response::State;
 use plasmavmc_proto::api::{ApplyEnvironmentRequest, ApplyEnvironmentResponse, Operation, PlannedChange};
 use serde::Serialize;
 
-use super::plan::{printable, title};
+use super::plan::title;
 use crate::args::Form;
 use crate::client::may_go_on;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::show::Screen;
+use crate::show::printable;
 
 /// For whoever sets no --timeout. Images and scripts of many VMs can take hours.
 const LONGEST: Duration = Duration::from_secs(12 * 3600);

@@ -5,6 +5,7 @@ use plasmavmc_proto::api::{EnvironmentPlan, PlannedChange, VmSpec, planned_chang
 use super::differences::{Difference, contents, differences};
 use super::usual::without_usual;
 use crate::parse::show_size_mb;
+use crate::show::printable;
 
 pub fn plan_text(plan: &EnvironmentPlan) -> String {
     let mut lines: Vec<String> = plan.changes.iter().flat_map(change_lines).collect();
@@ -100,11 +101,6 @@ fn is_at_next_start(field: &str, waiting: &[String]) -> bool {
         let is_whole = |rest: &str| rest.is_empty() || rest.starts_with(['.', '[']);
         inner.is_some_and(is_whole) || outer.is_some_and(is_whole)
     })
-}
-
-/// Names and messages from elsewhere must not move the cursor.
-pub fn printable(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
 #[cfg(test)]

@@ -228,3 +228,9 @@ fn what_goes_on_is_told_how_to_wait_for() {
         "{text}"
     );
 }
+
+#[test]
+fn a_message_cannot_send_escape_sequences_to_the_terminal() {
+    let text = Failure::Usage("a\u{1b}[2Jb\nc".to_owned()).for_people();
+    assert!(text.starts_with("plasmavmc: a [2Jb\nc"), "{text:?}");
+}

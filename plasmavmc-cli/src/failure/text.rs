@@ -32,6 +32,9 @@ impl Failure {
         if let Some(reason) = self.reason() {
             lines.push(format!("  ({reason})"));
         }
+        // Messages quote guests and other users.
+        let printable = |line: &str| line.replace(char::is_control, " ");
+        let lines: Vec<String> = lines.iter().flat_map(|text| text.lines()).map(printable).collect();
         lines.join("\n")
     }
 

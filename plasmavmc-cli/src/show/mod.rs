@@ -36,7 +36,7 @@ pub use guest::{channel_text, health_text, info_text};
 pub use host::{host_text, hosts_table, moves_table, networks_table, pools_table};
 pub use image::{images_table, offers_table};
 pub use operation::{operation_text, operations_table};
-pub use table::{Cell, Table, Tone};
+pub use table::{Cell, Table, Tone, printable};
 pub use usage::usage_text;
 pub use user::{limits_text, role_word, users_table};
 pub use vm::{addresses, explain_text, state_word, vm_line, vm_text, vms_table};
@@ -121,7 +121,11 @@ fn written(form: Form, value: &impl Serialize) -> String {
             .unwrap_or_default()
             .trim_end()
             .to_owned(),
-        Form::Table | Form::Json => serde_json::to_string_pretty(value).unwrap_or_default(),
+        Form::Table | Form::Json => {
+            // JSON allows the control characters from U+007F on as they are, and terminals act on them.
+            let json = serde_json::to_string_pretty(value).unwrap_or_default();
+            ('\u{7f}'..='\u{9f}').fold(json, |json, c| json.replace(c, &format!("\\u{:04x}", u32::from(c))))
+        }
     }
 }
 

@@ -42,7 +42,8 @@ impl Refusal {
     pub(crate) fn from_error(error: &Value) -> Self {
         let class = error.get("class").and_then(Value::as_str).unwrap_or_default();
         let text = match error.get("desc").and_then(Value::as_str) {
-            Some(text) => text.to_owned(),
+            // A guest writes this text, and it ends up in terminals.
+            Some(text) => text.replace(char::is_control, " "),
             None => format!("it gave no reason but {}", excerpt(error.to_string().as_bytes())),
         };
         Self {
@@ -64,4 +65,15 @@ pub(crate) fn excerpt(bytes: &[u8]) -> String {
     let shown = &bytes[..bytes.len().min(SHOWN_BYTES)];
     let dots = if shown.len() < bytes.len() { "..." } else { "" };
     format!("\"{}{dots}\"", shown.escape_ascii())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_has_no_escape_sequences() {
+        let error = serde_json::json!({"desc": "a\u{1b}]0;b\u{7}\u{9b}c"});
+        assert_eq!(Refusal::from_error(&error).text, "a ]0;b  c");
+    }
 }
