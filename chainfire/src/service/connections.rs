@@ -5,13 +5,14 @@
 //!       ├─ none for a while ────────────────► closed
 //!       └─ none, and there is no more room ─► the one without a call for longest is closed for a new one
 //! ```
-//! A client that opens connections and leaves them idle therefore cannot lock out others. HTTP/2 and TCP keepalives
-//! detect a peer that disappeared silently.
+//! A client that opens connections and leaves them idle therefore cannot lock out others. Nor can one that keeps them
+//! busy: an address gets at most half. HTTP/2 and TCP keepalives detect a peer that disappeared silently.
 //!
 //! Connections that have not authenticated have tighter limits: see [`super::strangers`].
 //!
 //! What must never happen: an authenticated connection is closed because its active calls are quiet.
 
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -25,7 +26,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::strangers::MAX_CALLS;
-use crate::transport::Authenticated;
+use crate::transport::{Authenticated, client_network};
 
 /// How long a connection may be without a call.
 #[derive(Debug, Clone, Copy)]
@@ -41,11 +42,14 @@ pub const PATIENCE: Patience = Patience {
     next: Duration::from_secs(300),
 };
 
+/// One address gets half of the connections of a port, and at least this many.
+const SMALLEST_SHARE: usize = 16;
+
 /// All connections, owned by the task that accepts them.
 #[derive(Debug)]
 pub struct Connections {
     limit: usize,
-    open: Vec<Arc<Connection>>,
+    open: Vec<(IpAddr, Arc<Connection>)>,
 }
 
 /// The state of one connection.
@@ -71,20 +75,24 @@ impl Connections {
         Self { limit, open }
     }
 
-    /// Admits a new connection. `None` if all open connections have active calls.
-    pub fn admit(&mut self, port_closes: &CancellationToken) -> Option<Arc<Connection>> {
-        if self.open.len() >= self.limit {
+    /// Admits a new connection. `None` if there is no room for its address, and all connections that could make some have
+    /// active calls.
+    pub fn admit(&mut self, from: IpAddr, port_closes: &CancellationToken) -> Option<Arc<Connection>> {
+        let (from, share) = (client_network(from), (self.limit / 2).max(SMALLEST_SHARE));
+        if self.open.len() >= share.min(self.limit) {
             // A connection that has ended is referenced only here.
-            self.open.retain(|connection| Arc::strong_count(connection) > 1);
-        }
-        if self.open.len() >= self.limit {
-            let open = self.open.iter().enumerate();
-            let idle = open.filter_map(|(index, connection)| Some((connection.idle_since()?, index)));
-            let (_, index) = idle.min()?;
-            self.open.swap_remove(index).close.cancel();
+            self.open.retain(|(_, connection)| Arc::strong_count(connection) > 1);
+            let has_share = self.open.iter().filter(|(address, _)| *address == from).count() >= share;
+            if has_share || self.open.len() >= self.limit {
+                let open = self.open.iter().enumerate();
+                let open = open.filter(|(_, (address, _))| !has_share || *address == from);
+                let idle = open.filter_map(|(index, (_, connection))| Some((connection.idle_since()?, index)));
+                let (_, index) = idle.min()?;
+                self.open.swap_remove(index).1.close.cancel();
+            }
         }
         let connection = Arc::new(Connection::new(port_closes));
-        self.open.push(Arc::clone(&connection));
+        self.open.push((from, Arc::clone(&connection)));
         Some(connection)
     }
 }

@@ -205,8 +205,14 @@ pub async fn serve_local_connections(
         } else {
             strangers.enqueue(address.ip())
         };
+        // Other users of this machine cannot take the share of the trusted ones.
+        let group = if is_trusted {
+            Ipv4Addr::LOCALHOST
+        } else {
+            Ipv4Addr::UNSPECIFIED
+        };
         let Some(connection) = (is_trusted || ticket.is_some())
-            .then(|| connections.admit(&stop))
+            .then(|| connections.admit(group.into(), &stop))
             .flatten()
         else {
             continue;
@@ -305,7 +311,7 @@ impl Port {
                     ticket => ticket,
                 },
             };
-            let admitted = connections.admit(&stop);
+            let admitted = connections.admit(peer.ip(), &stop);
             let (port, longest) = match admitted {
                 Some(_) => (self.clone(), Duration::MAX),
                 None => (refusal.clone(), REFUSE_WITHIN),

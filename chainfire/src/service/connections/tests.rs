@@ -169,3 +169,12 @@ async fn a_client_that_has_not_said_whether_it_encrypts_does_not_delay_a_stop() 
     stop.cancel();
     tokio::time::timeout(SOON / 2, mute.is_closed()).await.unwrap();
 }
+
+#[tokio::test]
+async fn one_address_leaves_connections_for_the_others() {
+    let (mut connections, stop) = (Connections::new(100), CancellationToken::new());
+    let mut busy = |address: &str| Some(connections.admit(address.parse().unwrap(), &stop)?.call());
+    let greedy: Vec<Call> = std::iter::from_fn(|| busy("10.0.0.1")).collect();
+    assert_eq!(greedy.len(), 50);
+    assert!(busy("10.0.0.2").is_some());
+}
