@@ -36,6 +36,8 @@ const TRIES: u32 = 8;
 type Decide<'a> = dyn FnMut(&ClusterView) -> Result<Option<Transaction>, ApiError> + Send + 'a;
 /// The most open watches of VMs, events and operations on one server.
 const WATCHES: usize = 1000;
+/// The most plans of environments that wait for their turn, each with its request.
+const PLANS: usize = 32;
 /// How many watches read the history of the store at the same time.
 const REPLAYS: usize = 4;
 /// The most open consoles. Operators need them when something is wrong, so watches do not count against this limit.
@@ -62,6 +64,7 @@ pub struct Backend {
     pub planning: Arc<tokio::sync::Mutex<()>>,
     /// Held while the history of the store is read, which takes megabytes.
     pub replaying: Arc<Semaphore>,
+    plans: Stock,
     watches: Stock,
     consoles: Stock,
     connections: Stock,
@@ -89,6 +92,7 @@ impl Backend {
             planning: Arc::default(),
             replaying: Arc::new(Semaphore::new(REPLAYS)),
             stop,
+            plans: Stock::of(PLANS),
             watches: Stock::of(WATCHES),
             consoles: Stock::of(CONSOLES),
             connections: Stock::of(CONNECTIONS),
@@ -232,6 +236,11 @@ impl Backend {
         });
         let known = timeout(HOST_KNOWN_WITHIN, known).await;
         known.unwrap_or(Err(ApiError::HostRemoved(host)))
+    }
+
+    /// A permit for one plan of an environment, valid until it is dropped.
+    pub fn plan_permit(&self) -> Result<Share, ApiError> {
+        self.plans.take(self.client).ok_or(ApiError::TooManyRequests)
     }
 
     /// A permit for one watch, valid until it is dropped.

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use axum::body::Body;
-use futures::StreamExt;
-use tokio::time::Instant;
+use axum::body::{Body, Bytes};
+use futures::{Stream, StreamExt, TryStreamExt, stream};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Status;
 
 use crate::api::ApiError;
@@ -14,33 +15,44 @@ use crate::shares::Share;
 pub const KEPT_BYTES: usize = 64 << 20;
 const ARRIVES_WITHIN: Duration = Duration::from_secs(10);
 
-/// Limits the body of a request that is not a stream. Until it is complete, received bytes count in the client's share.
+/// Decoded, a request may take 400 times its size. Those above this size are decoded one at a time.
+const LARGE_BYTES: usize = 64 << 10;
+static DECODING: Semaphore = Semaphore::const_new(1);
+
+/// Limits the body of a request that is not a stream. Until it is decoded, received bytes count in the client's share.
 pub fn bounded(body: Body, share: Share) -> Body {
+    Body::from_stream(stream::once(receive(body, share)).try_flatten())
+}
+
+async fn receive(body: Body, mut share: Share) -> Result<impl Stream<Item = Result<Bytes, Status>>, Status> {
+    let (mut parts, mut whole) = (body.into_data_stream(), Vec::new());
     let deadline = Instant::now() + ARRIVES_WITHIN;
-    let parts = futures::stream::try_unfold(
-        (body.into_data_stream(), share),
-        move |(mut parts, mut share)| async move {
-            let Ok(part) = tokio::time::timeout_at(deadline, parts.next()).await else {
-                return Err(Status::from(ApiError::RequestLate(ARRIVES_WITHIN)));
-            };
-            let Some(part) = part.transpose().map_err(|error| Status::from_error(error.into()))? else {
-                return Ok(None);
-            };
-            match share.grow(part.len()) {
-                true => Ok(Some((part, (parts, share)))),
-                false => Err(ApiError::TooManyRequests.into()),
-            }
-        },
-    );
-    Body::from_stream(parts)
+    let late = |_| ApiError::RequestLate(ARRIVES_WITHIN);
+    while let Some(part) = timeout_at(deadline, parts.next()).await.map_err(late)? {
+        let part = part.map_err(|error| Status::from_error(error.into()))?;
+        if !share.grow(part.len()) {
+            return Err(ApiError::TooManyRequests.into());
+        }
+        whole.extend_from_slice(&part);
+    }
+    // Only now, so that a slow client keeps nobody waiting.
+    let turn = match whole.len() > LARGE_BYTES {
+        true => {
+            let turn = timeout(ARRIVES_WITHIN, DECODING.acquire()).await;
+            Some(turn.map_err(|_| ApiError::TooManyRequests)?)
+        }
+        false => None,
+    };
+    // A message is decoded before the end of its body is asked for.
+    Ok(stream::iter([Bytes::from(whole)]).map(move |whole| {
+        let _held = (&share, &turn);
+        Ok(whole)
+    }))
 }
 
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
-
-    use axum::body::Bytes;
-    use futures::Stream;
 
     use super::*;
     use crate::shares::Stock;
@@ -66,5 +78,17 @@ mod tests {
             .unwrap();
         assert_eq!(endless.code(), tonic::Code::DeadlineExceeded);
         assert!(refusal(&stock, parts(2)).await.is_none());
+    }
+
+    #[tokio::test]
+    async fn large_requests_are_decoded_one_at_a_time() {
+        let stock = Stock::of(KEPT_BYTES);
+        let request = |bytes| bounded(Body::from(vec![0; bytes]), stock.share(None)).into_data_stream();
+        let (mut first, mut second) = (request(LARGE_BYTES + 1), request(LARGE_BYTES + 1));
+        first.next().await.unwrap().unwrap();
+        assert!(futures::poll!(second.next()).is_pending());
+        request(LARGE_BYTES).next().await.unwrap().unwrap();
+        assert!(first.next().await.is_none());
+        second.next().await.unwrap().unwrap();
     }
 }

@@ -141,6 +141,7 @@ impl EnvironmentService for Api {
         request: Request<PlanEnvironmentRequest>,
     ) -> Result<Response<EnvironmentPlan>, Status> {
         let (backend, calls) = (self.backend(&request)?, self.calls_of(&request)?);
+        let backend = backend.called_by(request.remote_addr());
         let plan = planned(&backend, calls.identity.role, &calls, request.get_ref()).await?;
         Ok(Response::new(plan))
     }

@@ -606,3 +606,20 @@ async fn a_limited_user_takes_few_turns_and_passes_no_vm_off_as_that_of_an_admin
     let takeover = plan(&cluster.backend, &shop([small("web0")])).await;
     check(takeover, Code::InvalidArgument, "INVALID_ARGUMENT", "a VM of user bob");
 }
+
+#[tokio::test(start_paused = true)]
+async fn few_plans_wait_for_their_turn() {
+    let cluster = Played::of_hosts(1).await;
+    let (backend, request) = (&cluster.backend, shop([off("web")]));
+    let turn = backend.planning.lock().await;
+    let mut waiting = Box::pin(futures::future::join_all((0..16).map(|_| plan(backend, &request))));
+    assert!(futures::poll!(&mut waiting).is_pending());
+    check(
+        plan(backend, &request).await,
+        Code::ResourceExhausted,
+        "TOO_MANY_REQUESTS",
+        "try again",
+    );
+    drop(turn);
+    assert!(waiting.await.iter().all(Result::is_ok));
+}

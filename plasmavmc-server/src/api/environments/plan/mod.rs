@@ -169,6 +169,7 @@ pub async fn plan(
     request: &PlanEnvironmentRequest,
 ) -> Result<Plan, ApiError> {
     let declared = request.environment.as_ref().ok_or_else(|| missing("environment"))?;
+    let _permit = backend.plan_permit()?;
     refuse_many(declared)?;
     let name = name_of(declared)?;
     backend.catch_up().await?;
