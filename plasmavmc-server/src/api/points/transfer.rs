@@ -294,6 +294,8 @@ impl TransferService for Api {
         backend.catch_up().await?;
         let (vm, host) = backend.cache.read(|view| {
             let vm = backend.find_vm(view, &request.get_ref().id)?;
+            // Each export seals a layer, and none is merged until the last export has ended.
+            backend.scope.refuse_uncounted(view, "export the disks of a VM")?;
             Ok::<_, ApiError>((vm, AtHome::of(view, vm)?.host))
         })?;
         let request = ExportVmRequest { id: vm.to_string() };

@@ -108,3 +108,36 @@ async fn admins_see_who_changed_what_and_who_was_refused() {
     }
     port.ends().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_user_with_a_disk_quota_exports_no_disks() {
+    let port = Port::of_a_new_cluster().await;
+    let endpoint = Endpoint::from_shared(format!("http://{}", port.address)).unwrap();
+    let channel = endpoint.connect().await.unwrap();
+    let request = CreateUserRequest {
+        name: "bob".to_owned(),
+        role: api::Role::Operator.into(),
+        valid_s: 0,
+        only: Some(api::Limits {
+            key: "owner".to_owned(),
+            value: "bob".to_owned(),
+            max_disk_mb: 100,
+            ..Default::default()
+        }),
+    };
+    let created = UserServiceClient::new(channel.clone()).create_user(request).await;
+    let bob: Invitation = created.unwrap().into_inner().invitation.parse().unwrap();
+    let mut vms = VmServiceClient::new(channel.clone());
+    let id = vms
+        .create_vm(asked_by(&bob, new_vm("his")))
+        .await
+        .unwrap()
+        .into_inner()
+        .id;
+    let mut transfers = api::transfer_service_client::TransferServiceClient::new(channel);
+    let refused = transfers
+        .export_vm(asked_by(&bob, api::ExportVmRequest { id }))
+        .await
+        .unwrap_err();
+    assert!(refused.message().contains("has a disk quota"), "{refused}");
+}
