@@ -261,6 +261,26 @@ step('several VMs at a time, a refusal, and a VM that is gone', async () => {
   await page.reload();
 });
 
+step('an ISO is known by its address, and a VM from one needs no agent to shut down', async () => {
+  await page.follows('Images');
+  await page.presses('Download from an address');
+  await page.fills({ Address: 'https://nas.lan/installer.iso' });
+  await page.locator('option:checked', { hasText: 'by the address: iso' }).waitFor({ state: 'attached' });
+  await page.presses('Cancel');
+
+  const disc = Buffer.alloc(1 << 20);
+  disc.write('\x01CD001\x01', 32768);
+  writeFileSync(`${lab.directory}/installer.iso`, disc);
+  await cli(`image import ${lab.directory}/installer.iso --name installer`);
+  await page.goto(`${origins[0]}/#/new`);
+  await page.getByLabel('Image').selectOption('installer');
+  await page.fills({ Name: 'from-iso', CPUs: '1', Memory: '64M', Disk: '16M' });
+  await page.presses('Create and start');
+  await page.getByRole('heading', { name: 'from-iso' }).waitFor();
+  assert.match((await json('vm get from-iso')).spec.agent, /optional/i);
+  await cli('vm delete from-iso --yes --force');
+});
+
 step('images and networks are added and deleted', async () => {
   await page.follows('Images');
   await page.presses('Download alpine');
