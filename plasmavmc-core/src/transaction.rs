@@ -31,6 +31,18 @@ pub struct Transaction {
     pub decision: Option<Decision>,
 }
 
+/// What the stored data shows about a transaction whose answer was lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outcome {
+    Committed,
+    /// It has not been committed, and still can be.
+    NotYet,
+    /// It has not been committed, and no longer can be.
+    Conflict,
+    /// Later changes hide whether it was committed.
+    Unknown,
+}
+
 /// What only one VM can have: its name, number, addresses and exposed ports.
 fn reserved(record: &VmRecord) -> Vec<Entry> {
     let (vm, spec) = (record.id(), record.spec());
@@ -163,6 +175,26 @@ impl Transaction {
         expects.all(|(key, revision)| view.revision_of(key) == *revision) && self.heartbeat.iter().all(is_later)
     }
 
+    /// Returns the outcome of this transaction, from a view that was read after it was sent.
+    pub fn outcome_in(&self, view: &ClusterView) -> Outcome {
+        if self.holds_in(view) {
+            return Outcome::NotYet;
+        }
+        // No other transaction creates an operation with the same id, and operations are kept after their end.
+        let is_new_operation =
+            |key: &Key| matches!(key, Key::Operation(_) | Key::Job(_)) && self.expects.get(key) == Some(&0);
+        let is_stored = |entry: &Entry| view.get(&entry.key()).is_some_and(|stored| stored.value == *entry);
+        let is_absent = |key: &Key| view.revision_of(key) == 0;
+        let is_untouched = |key: Key| !is_absent(&key) && self.expects.get(&key) == Some(&view.revision_of(&key));
+        match self.puts.iter().map(Entry::key).find(is_new_operation) {
+            Some(key) if is_absent(&key) => Outcome::Conflict,
+            Some(_) => Outcome::Committed,
+            None if self.puts.iter().map(Entry::key).any(is_untouched) => Outcome::Conflict,
+            None if self.puts.iter().all(is_stored) && self.deletes.iter().all(is_absent) => Outcome::Committed,
+            None => Outcome::Unknown,
+        }
+    }
+
     /// Applies it to a view, as the store would at this revision: for models and simulations. `false`: it does not
     /// hold, and nothing was changed.
     pub fn apply_to(&self, view: &mut ClusterView, revision: u64) -> bool {
@@ -187,5 +219,31 @@ impl Transaction {
         }
         view.revision = revision;
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::samples::vm_id;
+
+    #[test]
+    fn a_lost_answer_is_settled_only_by_evidence() {
+        let entry = |name: &str, vm| Entry::Name(name.parse().unwrap(), vm_id(vm));
+        let write = Transaction::new()
+            .expect(entry("written", 1).key(), 1)
+            .expect_absent(entry("compared", 1).key());
+        let write = write.put(entry("written", 2));
+        for (later, expected) in [
+            (entry("unrelated", 2), Outcome::NotYet),
+            (entry("written", 2), Outcome::Committed),
+            (entry("compared", 2), Outcome::Conflict),
+            (entry("written", 3), Outcome::Unknown),
+        ] {
+            let mut view = ClusterView::default();
+            view.put(entry("written", 1), 1);
+            view.put(later, 2);
+            assert_eq!(write.outcome_in(&view), expected);
+        }
     }
 }

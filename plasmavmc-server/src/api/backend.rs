@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use chainfire::kv::{Consistency, Kv};
+use chainfire::kv::Kv;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
@@ -24,16 +24,11 @@ use super::environments::Applying;
 use super::error::ApiError;
 use super::numbers::Numbers;
 use crate::shares::{Share, Stock};
-use crate::store::{Cache, CacheError, Key, Transaction, WriteError, commit, row};
+use crate::store::{Cache, Store, Transaction};
 
-/// How long a call waits for this server to catch up, even if its caller would wait longer.
-const CATCH_UP_WITHIN: Duration = Duration::from_secs(5);
 /// How long to wait for a host that was admitted by another server a moment ago.
 const HOST_KNOWN_WITHIN: Duration = Duration::from_millis(500);
-/// How often a change is tried while others change the same things.
-const TRIES: u32 = 8;
 
-type Decide<'a> = dyn FnMut(&ClusterView) -> Result<Option<Transaction>, ApiError> + Send + 'a;
 /// The most open watches of VMs, events and operations on one server.
 const WATCHES: usize = 1000;
 /// The most plans of environments that wait for their turn, each with its request.
@@ -49,8 +44,7 @@ const CONNECTIONS: usize = 4000;
 /// Shared by all calls. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Backend {
-    pub kv: Arc<dyn Kv>,
-    pub cache: Cache,
+    pub store: Store,
     /// The host of this server.
     pub host: HostId,
     pub numbers: Numbers,
@@ -74,6 +68,14 @@ pub struct Backend {
     pub scope: Scope,
 }
 
+impl std::ops::Deref for Backend {
+    type Target = Store;
+
+    fn deref(&self) -> &Store {
+        &self.store
+    }
+}
+
 impl Backend {
     pub fn new(
         kv: Arc<dyn Kv>,
@@ -84,8 +86,7 @@ impl Backend {
     ) -> Self {
         Self {
             voters,
-            kv,
-            cache,
+            store: Store::new(kv, cache),
             host,
             numbers: Numbers::default(),
             applying: Applying::default(),
@@ -123,62 +124,23 @@ impl Backend {
 
     /// Waits until the cache shows everything that was acknowledged before this call.
     pub async fn catch_up(&self) -> Result<(), ApiError> {
-        let answer = self.kv.get(row(&Key::CONFIG), Consistency::Linearizable).await?;
-        self.reached(answer.revision).await
+        Ok(self.store.catch_up().await?)
     }
 
-    /// Waits until the cache shows this revision.
-    pub async fn reached(&self, revision: u64) -> Result<(), ApiError> {
-        self.cache
-            .reached(revision, CATCH_UP_WITHIN)
-            .await
-            .map_err(|error| match error {
-                CacheError::Stopped => ApiError::Stopping,
-                _ => ApiError::Behind(CATCH_UP_WITHIN),
-            })
-    }
-
-    /// Writes what `decide` makes of the current data, and decides again if others have changed it meanwhile. `None`
-    /// changes nothing.
+    /// [`Store::change`], for a decision that returns only a transaction. `None` changes nothing.
     pub fn change<'a>(
         &'a self,
-        decide: impl FnMut(&ClusterView) -> Result<Option<Transaction>, ApiError> + Send + 'a,
+        mut decide: impl FnMut(&ClusterView) -> Result<Option<Transaction>, ApiError> + Send + 'a,
     ) -> BoxFuture<'a, Result<(), ApiError>> {
-        self.change_boxed(Box::new(decide))
+        Box::pin(self.store.change(move |view, _| Ok((decide(view)?, ()))))
     }
 
-    /// As [`Self::change`]. Also returns what the final decision says.
+    /// [`Store::change`], for a decision that needs no heartbeats.
     pub async fn change_to<T: Send>(
         &self,
         decide: impl Fn(&ClusterView) -> Result<(Option<Transaction>, T), ApiError> + Send,
     ) -> Result<T, ApiError> {
-        let mut decided = None;
-        let latest = &mut decided;
-        self.change(move |view| {
-            let (write, value) = decide(view)?;
-            *latest = Some(value);
-            Ok(write)
-        })
-        .await?;
-        Ok(decided.expect("a change succeeds only after a decision"))
-    }
-
-    /// Not generic, so that it is compiled once and not for every caller.
-    fn change_boxed<'a>(&'a self, mut decide: Box<Decide<'a>>) -> BoxFuture<'a, Result<(), ApiError>> {
-        Box::pin(async move {
-            for _ in 0..TRIES {
-                self.catch_up().await?;
-                let Some(write) = self.cache.read(&mut decide)? else {
-                    return Ok(());
-                };
-                match commit(&*self.kv, write).await {
-                    Ok(committed) => return self.reached(committed.revision).await,
-                    Err(WriteError::Raced) => {}
-                    Err(error) => return Err(error.into()),
-                }
-            }
-            Err(ApiError::Contended { tries: TRIES })
-        })
+        self.store.change(move |view, _| decide(view)).await
     }
 
     /// Reads the cache, together with what is known of the hosts' heartbeats.
@@ -191,19 +153,12 @@ impl Backend {
         self.cache.read(|view| read(&self.scope.told(view)))
     }
 
-    /// Checks the view, and again after every change, until `find` returns a value.
-    pub async fn wait_for<R>(&self, mut find: impl FnMut(&ClusterView) -> Option<R>) -> Result<R, ApiError> {
-        let mut revision = self.cache.revision();
-        loop {
-            // Marked as seen before the view is read, so that any later change wakes this task.
-            revision.borrow_and_update();
-            if let Some(found) = self.cache.read(&mut find) {
-                return Ok(found);
-            }
-            tokio::select! {
-                () = self.stop.cancelled() => return Err(ApiError::Stopping),
-                changed = revision.changed() => changed.map_err(|_| ApiError::Stopping)?,
-            }
+    /// [`Store::wait_for`], until the streams of this server end.
+    pub async fn wait_for<R>(&self, find: impl FnMut(&ClusterView) -> Option<R>) -> Result<R, ApiError> {
+        tokio::select! {
+            biased;
+            found = self.store.wait_for(find) => Ok(found?),
+            () = self.stop.cancelled() => Err(ApiError::Stopping),
         }
     }
 

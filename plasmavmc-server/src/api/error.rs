@@ -15,7 +15,7 @@ use super::environments::EnvironmentError;
 use super::one_line::one_line;
 use crate::chain::chain;
 use crate::host_agent::images::PullError;
-use crate::store::WriteError;
+use crate::store::{StoreError, WriteError};
 
 /// The longest sentence of an error, and the longest description of one field. They travel in headers, of which many
 /// clients accept no more than 16 KiB.
@@ -637,5 +637,16 @@ impl From<TokenError> for ApiError {
 impl From<ClusterError> for ApiError {
     fn from(error: ClusterError) -> Self {
         ApiError::Cluster(error)
+    }
+}
+
+impl From<StoreError> for ApiError {
+    fn from(error: StoreError) -> Self {
+        match error {
+            StoreError::Contended { attempts } => ApiError::Contended { tries: attempts },
+            StoreError::Behind(waited) => ApiError::Behind(waited),
+            StoreError::Stopping => ApiError::Stopping,
+            StoreError::Write(error) => error.into(),
+        }
     }
 }

@@ -1,11 +1,12 @@
 //! A repeated request gets the same answer as the first. For this, the id of a request is stored with a hash of its
 //! content, in the transaction of the change it made.
 
+use plasmavmc_core::scope::Scope;
+use plasmavmc_core::view::ClusterView;
 use plasmavmc_types::{OperationId, RequestId, VmId};
 use prost::Message;
 use sha2::{Digest, Sha256};
 
-use super::backend::Backend;
 use super::error::ApiError;
 use crate::clock::wall_ms;
 use crate::store::{Entry, Request, Transaction};
@@ -38,20 +39,24 @@ impl Asked {
     }
 
     /// What the first request with this id did, if there was one.
-    pub fn answered(&self, backend: &Backend) -> Result<Option<Request>, ApiError> {
+    pub fn answered(&self, view: &ClusterView, scope: &Scope) -> Result<Option<Request>, ApiError> {
         let Some(id) = &self.id else {
             return Ok(None);
         };
-        let first = backend.cache.read(|view| {
-            let first = &view.requests.get(id)?.value;
-            let is_seen = first.vm.is_none_or(|vm| backend.scope.sees_or_saw(view, vm));
-            Some((first.clone(), is_seen))
-        });
-        match first {
-            None => Ok(None),
-            Some((first, true)) if first.content_sha256 == self.content_sha256 => Ok(Some(first)),
-            Some(_) => Err(ApiError::RequestIdReused(id.to_string())),
+        let Some(first) = view.requests.get(id).map(|stored| &stored.value) else {
+            return Ok(None);
+        };
+        let is_seen = first.vm.is_none_or(|vm| scope.sees_or_saw(view, vm));
+        if !is_seen || first.content_sha256 != self.content_sha256 {
+            return Err(ApiError::RequestIdReused(id.to_string()));
         }
+        Ok(Some(first.clone()))
+    }
+
+    /// The operation that the first request with this id began, if there was such a request.
+    pub fn operation(&self, view: &ClusterView, scope: &Scope) -> Result<Option<OperationId>, ApiError> {
+        let operation = |first: Request| first.operation.ok_or_else(|| ApiError::RequestOutlived(self.id()));
+        self.answered(view, scope)?.map(operation).transpose()
     }
 
     /// Records what this request does, in the same transaction.

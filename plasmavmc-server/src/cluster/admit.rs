@@ -17,47 +17,35 @@ use plasmavmc_types::{Address, Checks, HostId, HostName, HostRecord};
 
 use super::{records, tokens};
 use crate::api::{ApiError, ClusterError, Member, authority};
-use crate::store::{Key, Transaction, WriteError, commit};
+use crate::store::{TheCluster, Transaction};
 
 /// The most voters a cluster has; more would only slow each write down.
 const VOTERS: usize = 5;
-const TRIES: u32 = 4;
 
 pub async fn admit(place: &Member, request: &AdmitRequest) -> Result<AdmitResponse, ApiError> {
     let record = record_of(request)?;
     let backend = &place.backend;
-    for _ in 0..TRIES {
-        let token = tokens::present(backend, &request.token).await?;
-        backend.catch_up().await?;
-        // Read before the names are checked: if another host takes a name in between, the settings change and this
-        // write fails.
-        let settings = backend.cache.config();
-        backend.cache.read(authority::refuse_meanwhile)?;
-        if backend.cache.read(|view| judge(view, &record))? == Entry::Repeated {
-            let status = status(place).await?;
-            if has_vote(&status, &record) {
+    backend.catch_up().await?;
+    let before = status(place).await?;
+    let admitted = backend.change(|view| {
+        let token = tokens::present(view, &request.token)?;
+        authority::refuse_meanwhile(view)?;
+        if judge(view, &record)? == Entry::Repeated {
+            if has_vote(&before, &record) {
                 let (host, id) = (record.name().to_string(), record.id());
                 return Err(ClusterError::HostIdTaken { host, id }.into());
             }
-            return Ok(answer(place, status));
+            return Ok(None);
         }
-        if record.is_witness() && is_full(&status(place).await?) {
+        if record.is_witness() && is_full(&before) {
             return Err(ClusterError::WitnessWithoutVote { voters: VOTERS }.into());
         }
-        let write = records::one_at_a_time(token.spend(Transaction::new())?, settings.as_ref())
-            .expect_absent(Key::HostRecord(record.id()))
-            .put(record.clone());
-        match commit(&*backend.kv, write).await {
-            Ok(committed) => {
-                backend.reached(committed.revision).await?;
-                tracing::info!(host = %record.name(), id = %record.id(), version = %request.version, "admitted");
-                return Ok(answer(place, status(place).await?));
-            }
-            Err(WriteError::Raced) => {}
-            Err(error) => return Err(error.into()),
-        }
-    }
-    Err(ApiError::Contended { tries: TRIES })
+        let write = records::one_at_a_time(token.spend(Transaction::new())?, view.config.get(&TheCluster));
+        Ok(Some(write.create(record.clone())))
+    });
+    admitted.await?;
+    tracing::info!(host = %record.name(), id = %record.id(), version = %request.version, "admitted");
+    Ok(answer(place, status(place).await?))
 }
 
 /// How a host that asks to join relates to the cluster.

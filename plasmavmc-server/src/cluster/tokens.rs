@@ -3,12 +3,13 @@
 //!
 //! Must never: store, log or show a secret after it was handed out.
 
+use plasmavmc_core::view::ClusterView;
 use plasmavmc_identity::{Invitation, Secret};
 use plasmavmc_types::{TokenId, UserName};
 
-use crate::api::{ApiError, Backend, Member, TokenError, authority};
+use crate::api::{ApiError, Member, TokenError, authority};
 use crate::clock::wall_ms;
-use crate::store::{Entry, Key, TheCluster, Token, Transaction, row};
+use crate::store::{Entry, Key, TheCluster, Token, Transaction};
 
 const DEFAULT_VALID_S: u32 = 3600;
 /// A lost token must not stay dangerous forever.
@@ -59,19 +60,18 @@ pub struct Presented {
 }
 
 /// Looks a token up. This does not check whether it may still be used.
-pub async fn present(backend: &Backend, text: &str) -> Result<Presented, ApiError> {
+pub fn present(view: &ClusterView, text: &str) -> Result<Presented, ApiError> {
     let (id, secret) = text.trim().split_once('.').ok_or(TokenError::Unknown)?;
     let user = UserName::new(id).ok();
     let id = TokenId::new(id).map_err(|_| TokenError::Unknown)?;
-    let answer = backend.kv.get(row(&Key::Token(id.clone())), Default::default()).await?;
-    let stored = answer
-        .kv
-        .ok_or_else(|| match user.is_some_and(|user| is_of_user(backend, &user, secret)) {
-            true => TokenError::OfUser,
-            false => TokenError::Unknown,
-        })?;
-    let token =
-        serde_json::from_slice::<Token>(&stored.value).map_err(|error| ApiError::Internal(error.to_string()))?;
+    let stored =
+        view.tokens
+            .get(&id)
+            .ok_or_else(|| match user.is_some_and(|user| is_of_user(view, &user, secret)) {
+                true => TokenError::OfUser,
+                false => TokenError::Unknown,
+            })?;
+    let token = stored.value;
     if !Secret::from(secret.to_owned()).has_hash(&token.secret_sha256) {
         return Err(TokenError::Unknown.into());
     }
@@ -81,15 +81,13 @@ pub async fn present(backend: &Backend, text: &str) -> Result<Presented, ApiErro
     Ok(Presented {
         id,
         token,
-        revision: stored.mod_revision,
+        revision: stored.revision,
     })
 }
 
 /// Whether this is the invitation of a user, who has mixed up the two kinds.
-fn is_of_user(backend: &Backend, name: &UserName, secret: &str) -> bool {
-    let user = backend
-        .cache
-        .read(|view| view.users.get(name).map(|user| user.value.clone()));
+fn is_of_user(view: &ClusterView, name: &UserName, secret: &str) -> bool {
+    let user = view.users.get(name).map(|user| &user.value);
     user.is_some_and(|user| Secret::from(secret.to_owned()).has_hash(&user.secret_sha256))
 }
 

@@ -59,6 +59,7 @@ mod uefi_vars;
 mod vms;
 mod volumes;
 
+use crate::store::Store;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::num::{NonZeroU32, NonZeroU64};
@@ -338,7 +339,7 @@ fn start_disks(parts: &AgentParts, provisioner: &Arc<Provisioner>, stop: &Cancel
     let machines = ConsoleHub::sampling(stop.clone());
     let disks = Disks {
         host: parts.host,
-        kv: Arc::clone(&parts.kv),
+        store: Store::new(Arc::clone(&parts.kv), parts.cache.clone()),
         provisioner: Arc::clone(provisioner),
         machines: machines.clone(),
         tls: Arc::clone(&parts.tls),

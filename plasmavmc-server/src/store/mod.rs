@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!   write    sends a transaction
-//!   cache   everything stored, followed live: the input of all decisions and answers
+//!   change   decides, commits, retries
+//!   cache    everything stored, followed live: the input of all decisions and answers
 //!   commits  how long transactions take
 //!   newer    keeps what newer versions have stored, and writes nothing into a format it does not know
 //! ```
@@ -10,11 +11,13 @@
 //! it cannot read, or keep a second source of truth beside the store.
 
 pub mod cache;
+mod change;
 mod commits;
 mod newer;
 pub mod write;
 
 pub use cache::{Cache, CacheError, Change, Changes, ChangesError, Figures, Unreadable};
+pub use change::{Store, StoreError};
 pub use commits::{CommitLatency, TimedKv};
 pub use newer::KeepsNewer;
 pub use plasmavmc_core::stored::{

@@ -105,37 +105,32 @@ pub async fn begin(
     asked: &Asked,
     choose: impl Fn(&ClusterView) -> Result<(Task, HostId), ApiError> + Send + Sync,
 ) -> Result<api::Operation, ApiError> {
-    backend.catch_up().await?;
-    let id = match asked.answered(backend)? {
-        Some(first) => first.operation.ok_or_else(|| ApiError::RequestOutlived(asked.id()))?,
-        None => {
-            let id = new_id();
-            let decide = |view: &ClusterView| {
-                let (task, host) = choose(view)?;
-                let vm = if let Task::Disks { vm, .. } = &task {
-                    Some(*vm)
-                } else {
-                    None
-                };
-                let is_snapshot = matches!(
-                    &task,
-                    Task::Disks {
-                        work: DiskWork::Snapshot { .. },
-                        ..
-                    }
-                );
-                let mut write = store(view, id, task, host)?;
-                if let Some(vm) = vm.filter(|_| is_snapshot) {
-                    write = backend.scope.charged_snapshot(view, vm, write)?;
-                }
-                Ok(Some(
-                    vm.into_iter().fold(write, |write, vm| asked.note(write, vm, Some(id))),
-                ))
-            };
-            backend.change(decide).await.map(|()| id)?
+    let id = new_id();
+    let begun = backend.store.change::<_, ApiError>(|view, _| {
+        if let Some(first) = asked.operation(view, &backend.scope)? {
+            return Ok((None, first));
         }
-    };
-    shown(backend, id)
+        let (task, host) = choose(view)?;
+        let vm = if let Task::Disks { vm, .. } = &task {
+            Some(*vm)
+        } else {
+            None
+        };
+        let is_snapshot = matches!(
+            &task,
+            Task::Disks {
+                work: DiskWork::Snapshot { .. },
+                ..
+            }
+        );
+        let mut write = store(view, id, task, host)?;
+        if let Some(vm) = vm.filter(|_| is_snapshot) {
+            write = backend.scope.charged_snapshot(view, vm, write)?;
+        }
+        let write = vm.into_iter().fold(write, |write, vm| asked.note(write, vm, Some(id)));
+        Ok((Some(write), id))
+    });
+    shown(backend, begun.await?)
 }
 
 /// The same for a VM that the caller names.

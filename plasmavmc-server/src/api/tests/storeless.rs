@@ -156,9 +156,11 @@ async fn a_lost_answer_is_looked_for() {
     assert_eq!(stopped.state(), api::operation::State::Done);
 
     cluster.link.next(Fault::Lost);
+    made(&cluster, "sent-twice").await;
+
+    (0..6).for_each(|_| cluster.link.next(Fault::Lost));
     let lost = create::create(&cluster.backend, small("db"), patient()).await;
     check(lost, Code::Unknown, "OUTCOME_UNKNOWN", "read before you try again");
-    cluster.link.next(Fault::Lost);
     check(
         order(&cluster, "web", OperationKind::Start).await,
         Code::Unknown,
@@ -169,12 +171,12 @@ async fn a_lost_answer_is_looked_for() {
         cluster
             .cache
             .read(|view| (view.vms.len(), view.names.len(), view.operations.len())),
-        (1, 1, 2)
+        (2, 2, 3)
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_update_whose_answer_got_lost_is_repeated_by_its_id() {
+async fn an_update_whose_answer_got_lost_counts_once() {
     let cluster = Played::of_hosts(1).await;
     let vm = made(&cluster, "web").await;
     let change = || api::UpdateVmRequest {
@@ -189,7 +191,7 @@ async fn an_update_whose_answer_got_lost_is_repeated_by_its_id() {
     };
     cluster.link.next(Fault::AnswerLost);
     let lost = update::update(&cluster.backend, change(), patient()).await;
-    check(lost, Code::Unknown, "OUTCOME_UNKNOWN", "read before");
+    assert_eq!(lost.unwrap().generation, vm.generation + 1);
     let again = update::update(&cluster.backend, change(), patient()).await.unwrap();
     assert_eq!(
         (again.generation, again.spec.unwrap().memory_mb),

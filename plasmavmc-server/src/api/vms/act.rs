@@ -4,16 +4,15 @@
 use std::num::NonZeroU64;
 
 use plasmavmc_core::code::Code;
-use plasmavmc_core::lifecycle::{Admission, Rejection, admit, admit_delete};
+use plasmavmc_core::lifecycle::{Rejection, admit, admit_delete};
 use plasmavmc_core::placement::lacks_at_home;
-use plasmavmc_core::points;
-use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::{migration, plan, visible};
+use plasmavmc_core::view::{ClusterView, Heard};
+use plasmavmc_core::{migration, plan, points, visible};
 use plasmavmc_proto::api;
-use plasmavmc_types::{Migration, OperationId, OperationKind, VmId, VmName, VmRecord};
+use plasmavmc_types::{OperationId, OperationKind, VmId, VmName, VmRecord};
 use uuid::Uuid;
 
-use super::{TRIES, wait_for_done};
+use super::wait_for_done;
 use crate::api::backend::Backend;
 use crate::api::caller::Caller;
 use crate::api::error::ApiError;
@@ -21,7 +20,7 @@ use crate::api::requests::Asked;
 use crate::api::{find_host, show};
 use crate::clock::wall_ms;
 use crate::failpoint;
-use crate::store::{Transaction, WriteError, commit};
+use crate::store::Transaction;
 
 /// The longest timeout that a caller may give an operation.
 const LONGEST_S: u32 = 24 * 3600;
@@ -100,91 +99,67 @@ pub async fn act(backend: &Backend, order: Order, asked: Asked, caller: Caller) 
 
 /// The operation, begun by this call or by an earlier one with the same request id.
 async fn begun(backend: &Backend, order: &Order, asked: &Asked) -> Result<OperationId, ApiError> {
-    for _ in 0..TRIES {
-        backend.catch_up().await?;
-        if let Some(first) = asked.answered(backend)? {
-            return first.operation.ok_or_else(|| ApiError::RequestOutlived(asked.id()));
+    let id = OperationId::from_uuid(Uuid::new_v4());
+    let store = backend.with_failpoint(failpoint::ORDER);
+    let begun = store.change(|view, heard| {
+        if let Some(first) = asked.operation(view, &backend.scope)? {
+            return Ok((None, first));
         }
-        let id = OperationId::from_uuid(Uuid::new_v4());
-        let write = match order.is_cold {
-            true => cold_move(backend, order, id, asked)?,
-            false => {
-                let decided = decide(backend, order, id)?;
-                let (vm, write) = (decided.vm, decided.write(order, id, asked));
-                backend
-                    .cache
-                    .read(|view| points::note_order(view, vm, (order.kind, order.job), write))?
-            }
-        };
-        match failpoint::ORDER.around(commit(&*backend.kv, write)).await {
-            Ok(committed) => {
-                backend.reached(committed.revision).await?;
-                return Ok(id);
-            }
-            Err(WriteError::Raced) => {}
-            Err(WriteError::Kv(error @ chainfire::kv::KvError::OutcomeUnknown { .. })) => {
-                backend.catch_up().await?;
-                // The id is unique: if the operation exists, this call created it.
-                let is_there = backend.cache.read(|view| view.operations.contains_key(&id));
-                return if is_there { Ok(id) } else { Err(error.into()) };
-            }
-            Err(error) => return Err(error.into()),
-        }
-    }
-    Err(ApiError::Contended { tries: TRIES })
-}
-
-fn cold_move(backend: &Backend, order: &Order, operation: OperationId, asked: &Asked) -> Result<Transaction, ApiError> {
-    backend.look(|view, heard| {
         let vm = backend.find_vm(view, &order.vm)?;
-        let request = order.migration(view, vm, operation)?;
-        let write = plan::move_cold(&backend.scope.told(view), heard, request, wall_ms())?;
-        Ok(asked.note(write, vm, Some(operation)))
-    })
+        let write = decide(backend, view, heard, order, id)?;
+        Ok((Some(asked.note(write, vm, Some(id))), id))
+    });
+    begun.await
 }
 
-struct Decided {
-    vm: VmId,
-    name: VmName,
-    admission: Admission,
-    migration: Option<Migration>,
-}
-
-fn decide(backend: &Backend, order: &Order, operation: OperationId) -> Result<Decided, ApiError> {
-    backend.look(|view, heard| {
-        let id = backend.find_vm(view, &order.vm)?;
-        let not_found = || ApiError::VmNotFound(order.vm.clone());
-        let vm = view.vms.get(&id).ok_or_else(not_found)?;
-        let record = &vm.record.as_ref().ok_or_else(not_found)?.value;
-        let now = record.generation().get();
-        if order.generation != 0 && order.generation != now {
-            let asked = order.generation;
-            return Err(ApiError::StaleGeneration { asked, now });
-        }
-        let (open, shown) = (view.open_operations(id), visible::vm(view, heard, id));
-        let mut admission = match order.kind {
-            OperationKind::Delete => admit_delete(order.force_delete, vm, &open, &shown)?,
-            kind => admit(kind, vm, &open, &shown)?,
-        };
-        if matches!(order.kind, OperationKind::Restart { .. }) {
-            refuse_last_stop(view, id, &record.spec().name)?;
-        }
-        if order.keep_disks {
-            admission.record = admission.record.map(VmRecord::keeping_disks);
-        }
-        let mut migration = None;
-        if order.kind == OperationKind::Migrate {
-            let request = order.migration(view, id, operation)?;
-            let prepared = migration.insert(migration::prepare(&backend.scope.told(view), heard, request)?);
-            admission.step = migration::first_step(view, id, prepared);
-        }
-        Ok(Decided {
-            migration,
-            vm: id,
-            name: record.spec().name.clone(),
-            admission,
-        })
-    })
+/// Returns the transaction that begins an action, as the operation with this id.
+fn decide(
+    backend: &Backend,
+    view: &ClusterView,
+    heard: &Heard,
+    order: &Order,
+    operation: OperationId,
+) -> Result<Transaction, ApiError> {
+    let id = backend.find_vm(view, &order.vm)?;
+    let now_ms = wall_ms();
+    if order.is_cold {
+        let request = order.migration(view, id, operation)?;
+        return Ok(plan::move_cold(&backend.scope.told(view), heard, request, now_ms)?);
+    }
+    let not_found = || ApiError::VmNotFound(order.vm.clone());
+    let vm = view.vms.get(&id).ok_or_else(not_found)?;
+    let record = &vm.record.as_ref().ok_or_else(not_found)?.value;
+    let now = record.generation().get();
+    if order.generation != 0 && order.generation != now {
+        let asked = order.generation;
+        return Err(ApiError::StaleGeneration { asked, now });
+    }
+    let (open, shown) = (view.open_operations(id), visible::vm(view, heard, id));
+    let mut admission = match order.kind {
+        OperationKind::Delete => admit_delete(order.force_delete, vm, &open, &shown)?,
+        kind => admit(kind, vm, &open, &shown)?,
+    };
+    if matches!(order.kind, OperationKind::Restart { .. }) {
+        refuse_last_stop(view, id, &record.spec().name)?;
+    }
+    if order.keep_disks {
+        admission.record = admission.record.map(VmRecord::keeping_disks);
+    }
+    let mut migration = None;
+    if order.kind == OperationKind::Migrate {
+        let request = order.migration(view, id, operation)?;
+        let prepared = migration.insert(migration::prepare(&backend.scope.told(view), heard, request)?);
+        admission.step = migration::first_step(view, id, prepared);
+    }
+    let mut operation = admission.operation(operation, order.kind, id, record.spec().name.clone(), now_ms);
+    if order.timeout_s > 0 {
+        operation.deadline_ms = now_ms.saturating_add(u64::from(order.timeout_s) * 1000);
+    }
+    let mut write = admission.into_change(operation);
+    if let Some(migration) = migration {
+        write = migration::begin(write, id, migration);
+    }
+    Ok(points::note_order(view, id, (order.kind, order.job), write)?)
 }
 
 /// Refuses to restart a VM that could not start again. Only its host can check the files of its disks.
@@ -203,25 +178,4 @@ fn refuse_last_stop(view: &ClusterView, vm: VmId, name: &VmName) -> Result<(), R
         message,
         operation: None,
     })
-}
-
-impl Decided {
-    fn write(self, order: &Order, id: OperationId, asked: &Asked) -> Transaction {
-        let Self {
-            vm,
-            name,
-            admission,
-            migration,
-        } = self;
-        let now_ms = wall_ms();
-        let mut operation = admission.operation(id, order.kind, vm, name, now_ms);
-        if order.timeout_s > 0 {
-            operation.deadline_ms = now_ms.saturating_add(u64::from(order.timeout_s) * 1000);
-        }
-        let write = admission.into_change(operation);
-        let write = migration
-            .into_iter()
-            .fold(write, |write, it| migration::begin(write, vm, it));
-        asked.note(write, vm, Some(id))
-    }
 }

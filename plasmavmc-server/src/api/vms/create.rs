@@ -3,22 +3,21 @@
 use plasmavmc_core::addresses::with_addresses;
 use plasmavmc_core::copies::record;
 use plasmavmc_core::ha;
-use plasmavmc_core::lifecycle::patience_ms;
+use plasmavmc_core::lifecycle::Admission;
 use plasmavmc_core::scope::find_referenced;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
 use plasmavmc_proto::convert::spec::{refuse_large, spec_from_api};
 use plasmavmc_types::{
-    Nic, Operation, OperationId, OperationKind, OperationState, PowerWanted, Role, VmId, VmNumber, VmRecord,
-    VmRecordParts, VmSpec,
+    OperationId, OperationKind, OperationState, PowerWanted, Role, VmId, VmNumber, VmRecord, VmRecordParts, VmSpec,
 };
 use prost::Message;
 use uuid::Uuid;
 
 use super::images::take_images;
-use super::limited::{label, name_taken, refuse_escape};
+use super::limited::{label, refuse_escape, refuse_name};
 use super::reach::refuse_reach;
-use super::{TRIES, charged, hear_of_bridges, new_mac, shown, unknown_names, wait_for_done};
+use super::{hear_of_bridges, new_mac, shown, unknown_names, wait_for_done};
 use crate::api::backend::Backend;
 use crate::api::caller::Caller;
 use crate::api::error::ApiError;
@@ -26,19 +25,10 @@ use crate::api::numbers::HeldNumber;
 use crate::api::requests::Asked;
 use crate::clock::wall_ms;
 use crate::failpoint;
-use crate::store::{Request, Transaction, WriteError, commit};
+use crate::store::{Request, Transaction};
 
 /// How many more free addresses each further attempt chooses from.
 const MORE_ADDRESSES: u32 = 16;
-
-/// A new VM after the checks, before it has a number.
-struct Wanted {
-    spec: VmSpec,
-    number: Option<VmNumber>,
-    power: PowerWanted,
-    vm: VmId,
-    operation: OperationId,
-}
 
 pub async fn create(backend: &Backend, mut request: api::CreateVmRequest, caller: Caller) -> Result<api::Vm, ApiError> {
     label(&backend.scope, &mut request);
@@ -61,55 +51,99 @@ pub async fn begin(
 ) -> Result<(VmId, OperationId), ApiError> {
     spec_in(&request)?;
     let asked = asked(&request)?;
-    if names_others(&request) || backend.scope.is_limited() {
-        backend.catch_up().await?;
-    }
-    // Before any check: what the first request named may be gone by now.
-    if let Some(first) = asked.answered(backend)? {
-        return of_first(backend, &asked, &first);
-    }
     hear_of_bridges(backend, &request.nics).await;
-    let mut wanted = checked(backend, &request, id, 0);
-    if wanted.is_err() && backend.catch_up().await.is_ok() {
-        // This server may not know yet what was added a moment ago, such as a host that is large enough.
-        wanted = checked(backend, &request, id, 0);
-    }
-    let mut wanted = wanted?;
-    refuse_reach(role, &wanted.spec, None)?;
-    refuse_escape(&backend.scope, &wanted.spec, None)?;
-    for tries in 0..TRIES {
-        let held = match wanted.number {
-            Some(_) => None,
-            None => Some(allot(backend, tries)?),
-        };
-        let number = wanted.number.or(held.as_ref().map(HeldNumber::get));
-        let number = number.ok_or_else(|| ApiError::Internal("a new VM has no number".to_owned()))?;
-        let write = charged(backend, wanted.vm, &wanted.spec, wanted.write(number, &asked)?)?;
-        match failpoint::CREATE.around(commit(&*backend.kv, write)).await {
-            Ok(committed) => {
-                backend.reached(committed.revision).await?;
-                return Ok((wanted.vm, wanted.operation));
-            }
-            Err(WriteError::Raced) => {
-                backend.catch_up().await?;
-                if let Some(first) = asked.answered(backend)? {
-                    return of_first(backend, &asked, &first);
-                }
-                refuse_taken(backend, &wanted)?;
-                if backend.cache.read(|view| wanted.has_lost_address(view)) {
-                    // Another VM got it first. This chooses another one, or reports that the requested one is taken.
-                    // If many are created at once, they must not all want the next one again and again.
-                    let skipped = rand::random::<u32>() % (1 + MORE_ADDRESSES * tries);
-                    wanted = checked(backend, &request, id, skipped)?;
-                }
-            }
-            Err(WriteError::Kv(error @ chainfire::kv::KvError::OutcomeUnknown { .. })) => {
-                return settle_unknown(backend, &wanted, error).await;
-            }
-            Err(error) => return Err(error.into()),
+    let operation = OperationId::from_uuid(Uuid::new_v4());
+    let mut creation = Creation::new(backend, role, id, operation);
+    let store = backend.with_failpoint(failpoint::CREATE);
+    let begun = store.change(|view, _| {
+        // Before any check: what the first request named may be gone by now.
+        if let Some(first) = asked.answered(view, &backend.scope)? {
+            return Ok((None, of_first(view, &asked, &first)?));
+        }
+        let write = creation.decide(view, &request)?;
+        Ok((Some(asked.note(write, id, Some(operation))), (id, operation)))
+    });
+    begun.await
+}
+
+/// The attempts to store one new VM.
+pub struct Creation<'a> {
+    backend: &'a Backend,
+    role: Role,
+    vm: VmId,
+    operation: OperationId,
+    conflicts: u32,
+    /// Keeps other creations on this server from choosing the same number.
+    held: Option<HeldNumber>,
+}
+
+impl<'a> Creation<'a> {
+    pub fn new(backend: &'a Backend, role: Role, vm: VmId, operation: OperationId) -> Self {
+        Self {
+            backend,
+            role,
+            vm,
+            operation,
+            conflicts: 0,
+            held: None,
         }
     }
-    Err(ApiError::Contended { tries: TRIES })
+
+    /// Checks a request, and returns the transaction that creates the VM and its operation.
+    pub fn decide(&mut self, view: &ClusterView, request: &api::CreateVmRequest) -> Result<Transaction, ApiError> {
+        let scope = &self.backend.scope;
+        let voters = *self.backend.voters.borrow();
+        // If many VMs are created at once, they must not all want the next address again and again.
+        let skipped = rand::random::<u32>() % (1 + MORE_ADDRESSES * self.conflicts.saturating_sub(1));
+        let (spec, number) = specified(&scope.told(view), voters, self.vm, request, skipped)?;
+        refuse_reach(self.role, &spec, None)?;
+        refuse_escape(scope, &spec, None)?;
+        let write = scope.charged(view, self.vm, &spec, Transaction::new())?;
+        refuse_name(scope, view, self.vm, &spec.name)?;
+        let number = self.number(view, number)?;
+        self.conflicts += 1;
+
+        let (power, state, step) = if request.powered_off {
+            (PowerWanted::Off, OperationState::Done, "created, and left switched off")
+        } else {
+            (PowerWanted::On, OperationState::Pending, "")
+        };
+        let now_ms = wall_ms();
+        let admission = Admission {
+            record: None,
+            state,
+            step: step.to_owned(),
+            expects: Vec::new(),
+        };
+        let operation = admission.operation(
+            self.operation,
+            OperationKind::Create,
+            self.vm,
+            spec.name.clone(),
+            now_ms,
+        );
+        let record = VmRecord::from_parts(VmRecordParts {
+            power,
+            created_at_ms: now_ms,
+            ..VmRecordParts::new(self.vm, number, spec)
+        })?;
+        Ok(write.create_vm(record).create(operation))
+    }
+
+    fn number(&mut self, view: &ClusterView, requested: Option<VmNumber>) -> Result<VmNumber, ApiError> {
+        match requested {
+            Some(number) if view.numbers.contains_key(&number) => Err(ApiError::VmidTaken(number.get())),
+            Some(number) => Ok(number),
+            None => {
+                drop(self.held.take());
+                self.held = self.backend.numbers.hold(&view.numbers, self.conflicts, rand::random());
+                self.held
+                    .as_ref()
+                    .map(HeldNumber::get)
+                    .ok_or_else(|| ApiError::Internal("every vmid is taken".to_owned()))
+            }
+        }
+    }
 }
 
 fn asked(request: &api::CreateVmRequest) -> Result<Asked, ApiError> {
@@ -119,33 +153,6 @@ fn asked(request: &api::CreateVmRequest) -> Result<Asked, ApiError> {
         ..request.clone()
     };
     Asked::new("CreateVm", &request.request_id, &content)
-}
-
-/// Whether the VM depends on what may have changed a moment ago.
-fn names_others(request: &api::CreateVmRequest) -> bool {
-    let is_named = |nic: &api::Nic| matches!(nic.network, Some(api::nic::Network::Named(_)));
-    let is_made = |disk: &api::Disk| !disk.image.is_empty();
-    !request.depends_on.is_empty()
-        || request.affinity.is_some()
-        || request.cloud_init.is_some()
-        || request.nics.iter().any(is_named)
-        || request.disks.iter().any(is_made)
-        || request.cdroms.iter().any(|drive| !drive.iso.is_empty())
-}
-
-fn checked(backend: &Backend, request: &api::CreateVmRequest, vm: VmId, skipped: u32) -> Result<Wanted, ApiError> {
-    let voters = *backend.voters.borrow();
-    let (spec, number) = backend.told(|view| specified(view, voters, vm, request, skipped))?;
-    Ok(Wanted {
-        spec,
-        number,
-        power: match request.powered_off {
-            true => PowerWanted::Off,
-            false => PowerWanted::On,
-        },
-        vm,
-        operation: OperationId::from_uuid(Uuid::new_v4()),
-    })
 }
 
 /// The specification in a request, unless it is too large to look at.
@@ -221,89 +228,11 @@ pub(super) fn no_ha(view: &ClusterView, voters: usize, spec: &VmSpec) -> Option<
     ha::refusal(view, spec, voters).map(|obstacle| format!("is on, but it could not be started elsewhere: {obstacle}"))
 }
 
-fn allot(backend: &Backend, tries: u32) -> Result<HeldNumber, ApiError> {
-    let chance = rand::random::<u32>();
-    let held = backend
-        .cache
-        .read(|view| backend.numbers.hold(&view.numbers, tries, chance));
-    held.ok_or_else(|| ApiError::Internal("every vmid is taken".to_owned()))
-}
-
-impl Wanted {
-    /// Whether another VM has an address or a port of this one.
-    fn has_lost_address(&self, view: &ClusterView) -> bool {
-        let mut addresses = self.spec.nics.iter().filter_map(Nic::reserved);
-        let mut exposed = self.spec.exposed_ports.iter();
-        addresses.any(|address| view.addresses.contains_key(&address))
-            || exposed.any(|exposed| view.exposed_ports.contains_key(&exposed.port))
-    }
-
-    fn write(&self, number: VmNumber, asked: &Asked) -> Result<Transaction, ApiError> {
-        let now_ms = wall_ms();
-        let record = VmRecord::from_parts(VmRecordParts {
-            power: self.power,
-            created_at_ms: now_ms,
-            ..VmRecordParts::new(self.vm, number, self.spec.clone())
-        })?;
-        let (state, step) = match self.power {
-            PowerWanted::On => (OperationState::Pending, ""),
-            PowerWanted::Off => (OperationState::Done, "created, and left switched off"),
-        };
-        let kind = OperationKind::Create;
-        let operation = Operation {
-            id: self.operation,
-            kind,
-            vm: self.vm,
-            vm_name: self.spec.name.clone(),
-            state,
-            step: step.to_owned(),
-            created_at_ms: now_ms,
-            updated_at_ms: now_ms,
-            deadline_ms: now_ms.saturating_add(patience_ms(kind)),
-            cancel_requested: false,
-            runner: None,
-            steps: Vec::new(),
-        };
-        let write = Transaction::new().create_vm(record.clone()).create(operation.clone());
-        Ok(asked.note(write, self.vm, Some(self.operation)))
-    }
-}
-
-/// Returns the conflict that made the write race, if it is a permanent one.
-fn refuse_taken(backend: &Backend, wanted: &Wanted) -> Result<(), ApiError> {
-    let name = &wanted.spec.name;
-    let (has_name, has_number) = backend.cache.read(|view| {
-        let number = wanted.number.filter(|number| view.numbers.contains_key(number));
-        (view.names.contains_key(name), number)
-    });
-    match (has_name, has_number) {
-        (true, _) => Err(name_taken(backend, name)),
-        (false, Some(number)) => Err(ApiError::VmidTaken(number.get())),
-        (false, None) => Ok(()),
-    }
-}
-
-fn of_first(backend: &Backend, asked: &Asked, first: &Request) -> Result<(VmId, OperationId), ApiError> {
-    let outlived = || ApiError::RequestOutlived(asked.id());
-    let (Some(vm), Some(operation)) = (first.vm, first.operation) else {
-        return Err(outlived());
-    };
-    let is_there = |view: &plasmavmc_core::view::ClusterView| view.vms.get(&vm).is_some_and(|vm| vm.record.is_some());
-    match backend.cache.read(is_there) {
-        true => Ok((vm, operation)),
-        false => Err(outlived()),
-    }
-}
-
-/// The ids of a new VM are unique: if the VM exists, this call created it.
-async fn settle_unknown(
-    backend: &Backend,
-    wanted: &Wanted,
-    error: chainfire::kv::KvError,
-) -> Result<(VmId, OperationId), ApiError> {
-    backend.catch_up().await?;
-    match backend.cache.read(|view| view.vms.contains_key(&wanted.vm)) {
-        true => Ok((wanted.vm, wanted.operation)),
-        false => Err(error.into()),
-    }
+fn of_first(view: &ClusterView, asked: &Asked, first: &Request) -> Result<(VmId, OperationId), ApiError> {
+    let exists = |vm: &VmId| view.vms.get(vm).is_some_and(|vm| vm.record.is_some());
+    first
+        .vm
+        .filter(exists)
+        .zip(first.operation)
+        .ok_or_else(|| ApiError::RequestOutlived(asked.id()))
 }

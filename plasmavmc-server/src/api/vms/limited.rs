@@ -1,9 +1,9 @@
 //! What a user who is limited to the VMs with one label may not do with them.
 
 use plasmavmc_core::scope::Scope;
-use plasmavmc_types::{Disk, DiskLocation, ImageDigest, VmName, VmSpec};
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_types::{Disk, DiskLocation, ImageDigest, VmId, VmName, VmSpec};
 
-use crate::api::backend::Backend;
 use crate::api::error::ApiError;
 
 /// Gives a new VM the label of the user, unless the request has another value for it, which is refused later.
@@ -63,14 +63,11 @@ fn pool_files(spec: &VmSpec) -> Vec<&DiskLocation> {
     read.chain(backing).chain(discs).filter(is_by_hand).collect()
 }
 
-/// The refusal of a name that another VM has. Only those who see this VM can change or delete it.
-pub fn name_taken(backend: &Backend, name: &VmName) -> ApiError {
-    let is_seen = backend.cache.read(|view| {
-        let owner = view.names.get(name);
-        owner.is_none_or(|owner| backend.scope.sees(view, owner.value))
-    });
-    match is_seen {
-        true => ApiError::NameTaken(name.to_string()),
-        false => ApiError::NameHidden(name.to_string()),
+/// Refuses a name that another VM has. Only those who see that VM are told to change or delete it.
+pub fn refuse_name(scope: &Scope, view: &ClusterView, vm: VmId, name: &VmName) -> Result<(), ApiError> {
+    match view.names.get(name).filter(|owner| owner.value != vm) {
+        None => Ok(()),
+        Some(owner) if scope.sees(view, owner.value) => Err(ApiError::NameTaken(name.to_string())),
+        Some(_) => Err(ApiError::NameHidden(name.to_string())),
     }
 }

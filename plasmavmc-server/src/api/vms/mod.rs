@@ -41,18 +41,9 @@ use super::backend::Backend;
 use super::caller::Caller;
 use super::error::ApiError;
 use super::show::Showing;
-use crate::store::Transaction;
 
-/// How often a call tries again when concurrent writes interfere.
-const TRIES: u32 = 12;
 /// How long to wait for hosts to report a bridge. They look for new ones once a second, and heartbeat as often.
 const TOLD_WITHIN: Duration = Duration::from_secs(3);
-
-/// Completes a transaction that gives a VM this specification, within the limits of the caller.
-fn charged(backend: &Backend, vm: VmId, spec: &VmSpec, write: Transaction) -> Result<Transaction, ApiError> {
-    let charged = |view: &ClusterView| backend.scope.charged(view, vm, spec, write);
-    Ok(backend.cache.read(charged)?)
-}
 
 /// The VM in its current state.
 fn shown(backend: &Backend, vm: VmId) -> Option<api::Vm> {

@@ -11,32 +11,24 @@ use plasmavmc_proto::api;
 use plasmavmc_proto::node::FindCopyRequest;
 use plasmavmc_types::{CopiesEpoch, Decision, VmId};
 
-use super::{TRIES, shown};
+use super::shown;
 use crate::api::Member;
 use crate::api::backend::Backend;
 use crate::api::error::ApiError;
 use crate::clock::{time_text, wall_ms};
 use crate::peers;
-use crate::store::{Transaction, WriteError, commit};
+use crate::store::Transaction;
 
 const ANSWERS_WITHIN: Duration = Duration::from_secs(10);
 
 pub async fn recover(place: &Member, backend: &Backend, request: api::RecoverVmRequest) -> Result<api::Vm, ApiError> {
-    for _ in 0..TRIES {
-        backend.catch_up().await?;
-        let vm = backend.cache.read(|view| backend.find_vm(view, &request.id))?;
-        let files = files_on(place, &request.from_replica, vm).await?;
-        let write = backend.cache.read(|view| decide(view, vm, files, &request))?;
-        match commit(&*backend.kv, write).await {
-            Ok(committed) => {
-                backend.reached(committed.revision).await?;
-                return shown(backend, vm).ok_or(ApiError::VmNotFound(request.id));
-            }
-            Err(WriteError::Raced) => {}
-            Err(error) => return Err(error.into()),
-        }
-    }
-    Err(ApiError::Contended { tries: TRIES })
+    backend.catch_up().await?;
+    let vm = backend.cache.read(|view| backend.find_vm(view, &request.id))?;
+    let files = files_on(place, &request.from_replica, vm).await?;
+    backend
+        .change(|view| Ok(Some(decide(view, vm, files, &request)?)))
+        .await?;
+    shown(backend, vm).ok_or(ApiError::VmNotFound(request.id))
 }
 
 fn refused(reason: &'static str, message: String) -> Rejection {

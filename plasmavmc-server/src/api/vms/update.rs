@@ -3,30 +3,29 @@
 use std::collections::BTreeSet;
 
 use plasmavmc_core::addresses::{refuse_change, with_addresses};
-use plasmavmc_core::backups;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::copies::record;
 use plasmavmc_core::devices::Difference;
 use plasmavmc_core::lifecycle::Rejection;
-use plasmavmc_core::migration;
 use plasmavmc_core::scope::find_referenced;
 use plasmavmc_core::view::{ClusterView, Stored};
+use plasmavmc_core::{backups, migration};
 use plasmavmc_proto::api;
 use plasmavmc_proto::convert::spec::{refuse_large, spec_from_api};
 use plasmavmc_types::{Checks, Disk, Role, VmId, VmRecord, VmSpec, Volume};
 
 use super::create::no_ha;
 use super::images::take_images;
-use super::limited::{name_taken, refuse_escape};
+use super::limited::{refuse_escape, refuse_name};
 use super::reach::refuse_reach;
-use super::{TRIES, charged, hear_of_bridges, new_mac, shown, unknown_names};
+use super::{hear_of_bridges, new_mac, shown, unknown_names};
 use crate::api::backend::Backend;
 use crate::api::caller::Caller;
 use crate::api::error::ApiError;
 use crate::api::requests::Asked;
 use crate::api::show::Showing;
 use crate::failpoint;
-use crate::store::{Key, Transaction, WriteError, commit};
+use crate::store::{Key, Transaction};
 
 macro_rules! fields {
     ($($field:ident),* $(,)?) => {
@@ -103,11 +102,8 @@ pub async fn preview(
 ) -> Result<api::VmUpdatePreview, ApiError> {
     refuse_large_request(request)?;
     backend.catch_up().await?;
-    let (seen, spec) = next_spec(backend, request)?;
+    let (seen, spec) = backend.cache.read(|view| next_spec(backend, view, role, request))?;
     let (vm, old) = (seen.value.id(), seen.value.spec());
-    refuse_reach(role, &spec, Some(old))?;
-    refuse_escape(&backend.scope, &spec, Some(old))?;
-    refuse_name(backend, vm, &spec)?;
     let runs = shown(backend, vm).is_some_and(|vm| vm.pid != 0);
     let later = runs.then(|| Difference::between(old, &spec).later);
     Ok(api::VmUpdatePreview {
@@ -136,50 +132,32 @@ async fn updated(
     asked: &Asked,
     role: Role,
 ) -> Result<Updated, ApiError> {
-    for _ in 0..TRIES {
-        backend.catch_up().await?;
-        if let Some(first) = asked.answered(backend)? {
-            let outlived = || ApiError::RequestOutlived(asked.id());
-            return first.vm.map(Updated::Before).ok_or_else(outlived);
-        }
-        if let Some(wanted) = &request.spec
-            && changes_nics(request)
-        {
-            hear_of_bridges(backend, &wanted.nics).await;
-        }
-        let (seen, spec) = next_spec(backend, request)?;
-        let (vm, old) = (seen.value.id(), seen.value.spec());
-        refuse_reach(role, &spec, Some(old))?;
-        refuse_escape(&backend.scope, &spec, Some(old))?;
-        let mut record = seen.value.clone();
-        let mut write = Transaction::new().expect(Key::VmRecord(vm), seen.revision);
-        if *old == spec {
-            if !asked.has_id() {
-                return Ok(Updated::Now(Box::new(record)));
-            }
-            // Record the request all the same: if it is repeated after others have changed the VM, it must not undo
-            // that.
-        } else {
-            record = record.with_spec(spec.clone())?;
-            write = charged(backend, vm, &spec, write.change_vm(&seen.value, record.clone()))?;
-            write = backend
-                .cache
-                .read(|view| backups::follow_rename(view, &seen.value, &spec.name, write));
-        }
-        let write = asked.note(write, vm, None);
-        match failpoint::UPDATE.around(commit(&*backend.kv, write)).await {
-            Ok(committed) => {
-                backend.reached(committed.revision).await?;
-                return Ok(Updated::Now(Box::new(record)));
-            }
-            Err(WriteError::Raced) => {
-                backend.catch_up().await?;
-                refuse_name(backend, vm, &spec)?;
-            }
-            Err(error) => return Err(error.into()),
-        }
+    if let Some(wanted) = &request.spec
+        && changes_nics(request)
+    {
+        hear_of_bridges(backend, &wanted.nics).await;
     }
-    Err(ApiError::Contended { tries: TRIES })
+    let store = backend.with_failpoint(failpoint::UPDATE);
+    let updated = store.change(|view, _| {
+        if let Some(first) = asked.answered(view, &backend.scope)? {
+            let vm = first.vm.ok_or_else(|| ApiError::RequestOutlived(asked.id()))?;
+            return Ok((None, Updated::Before(vm)));
+        }
+        let (seen, spec) = next_spec(backend, view, role, request)?;
+        let vm = seen.value.id();
+        let write = asked.note(Transaction::new().expect(Key::VmRecord(vm), seen.revision), vm, None);
+        if *seen.value.spec() == spec {
+            // The request is recorded all the same: repeated after others have changed the VM, it must not undo that.
+            return Ok((asked.has_id().then_some(write), Updated::Now(Box::new(seen.value))));
+        }
+        let record = seen.value.with_spec(spec.clone())?;
+        let write = backend
+            .scope
+            .charged(view, vm, &spec, write.change_vm(&seen.value, record.clone()))?;
+        let write = backups::follow_rename(view, &seen.value, &spec.name, write);
+        Ok((Some(write), Updated::Now(Box::new(record))))
+    });
+    updated.await
 }
 
 fn changes_nics(request: &api::UpdateVmRequest) -> bool {
@@ -191,29 +169,26 @@ fn changes_nics(request: &api::UpdateVmRequest) -> bool {
             .any(|path| path.strip_prefix("spec.").unwrap_or(path) == "nics")
 }
 
-fn refuse_name(backend: &Backend, vm: VmId, spec: &VmSpec) -> Result<(), ApiError> {
-    let owner = backend
-        .cache
-        .read(|view| view.names.get(&spec.name).map(|owner| owner.value));
-    match owner {
-        Some(owner) if owner != vm => Err(name_taken(backend, &spec.name)),
-        _ => Ok(()),
-    }
-}
-
 /// The current record, and the new specification.
-fn next_spec(backend: &Backend, request: &api::UpdateVmRequest) -> Result<(Stored<VmRecord>, VmSpec), ApiError> {
+fn next_spec(
+    backend: &Backend,
+    view: &ClusterView,
+    role: Role,
+    request: &api::UpdateVmRequest,
+) -> Result<(Stored<VmRecord>, VmSpec), ApiError> {
     let voters = *backend.voters.borrow();
-    backend.told(|view| {
-        let id = backend.find_vm(view, &request.id)?;
-        let (record, spec) = merged(view, voters, id, request)?;
-        view.vms.get(&id).map_or(Ok(()), |vm| refuse_change(vm, &spec))?;
-        view.vms
-            .get(&id)
-            .map_or(Ok(()), |vm| migration::refuse_change(vm, &spec))?;
-        refuse_other_content(view, id, &spec)?;
-        Ok((record, spec))
-    })
+    let told = backend.scope.told(view);
+    let id = backend.find_vm(&told, &request.id)?;
+    let (record, spec) = merged(&told, voters, id, request)?;
+    if let Some(vm) = view.vms.get(&id) {
+        refuse_change(vm, &spec)?;
+        migration::refuse_change(vm, &spec)?;
+    }
+    refuse_other_content(view, id, &spec)?;
+    refuse_reach(role, &spec, Some(record.value.spec()))?;
+    refuse_escape(&backend.scope, &spec, Some(record.value.spec()))?;
+    refuse_name(&backend.scope, view, id, &spec.name)?;
+    Ok((record, spec))
 }
 
 /// The current record, and the specification that a request makes of it. The disks may need another content for it, and

@@ -15,14 +15,13 @@ pub(super) mod ship;
 mod stage;
 mod tidy;
 
+use crate::store::{Store, StoreError};
 use std::collections::BTreeSet;
 use std::io;
 use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
-use chainfire::kv::{Consistency, Kv, KvError};
 use plasmavmc_core::lifecycle::Rejection;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::argv::{Layer, Placed};
@@ -43,10 +42,7 @@ pub use stage::{Staging, UEFI_VARS};
 use super::console::ConsoleHub;
 use super::prepare::{Provisioner, Start, StartError};
 use super::storage;
-use crate::store::{Cache, CacheError, Key, Transaction, WriteError, commit, row};
-
-const SEEN_WITHIN: Duration = Duration::from_secs(5);
-const TRIES: u32 = 8;
+use crate::store::{Cache, Transaction};
 
 #[derive(Debug, thiserror::Error)]
 pub enum DisksError {
@@ -83,11 +79,7 @@ pub enum DisksError {
     #[error(transparent)]
     Qmp(#[from] QmpError),
     #[error(transparent)]
-    Kv(#[from] KvError),
-    #[error(transparent)]
-    Write(#[from] WriteError),
-    #[error(transparent)]
-    Cache(#[from] CacheError),
+    Store(#[from] StoreError),
     #[error("the files of the disks cannot be read or written")]
     Io(#[from] io::Error),
 }
@@ -102,7 +94,7 @@ impl From<Rejection> for DisksError {
 #[derive(Debug, Clone)]
 pub struct Disks {
     pub(super) host: HostId,
-    pub(super) kv: Arc<dyn Kv>,
+    pub(super) store: Store,
     pub(super) provisioner: Arc<Provisioner>,
     pub(super) machines: ConsoleHub,
     pub(super) tls: Arc<ClientConfig>,
@@ -180,26 +172,15 @@ impl Disks {
     }
 
     async fn catch_up(&self) -> Result<(), DisksError> {
-        let answer = self.kv.get(row(&Key::CONFIG), Consistency::Linearizable).await?;
-        Ok(self.cache().reached(answer.revision, SEEN_WITHIN).await?)
+        Ok(self.store.catch_up().await?)
     }
 
     /// Commits what `decide` makes of the current data, if anything.
     async fn change(
         &self,
-        decide: impl Fn(&ClusterView) -> Result<Option<Transaction>, DisksError>,
+        decide: impl Fn(&ClusterView) -> Result<Option<Transaction>, DisksError> + Sync,
     ) -> Result<(), DisksError> {
-        for _ in 0..TRIES {
-            self.catch_up().await?;
-            let Some(write) = self.cache().read(&decide)? else {
-                return Ok(());
-            };
-            match commit(&*self.kv, write).await {
-                Err(WriteError::Raced) => {}
-                committed => return Ok(self.cache().reached(committed?.revision, SEEN_WITHIN).await?),
-            }
-        }
-        Err(WriteError::Raced.into())
+        self.store.change(|view, _| Ok((decide(view)?, ()))).await
     }
 
     /// The names of the snapshots of a VM that this host has.
