@@ -5,8 +5,8 @@ use std::num::NonZeroU32;
 use std::time::Duration;
 
 use plasmavmc_types::{
-    BackupFailure, BackupPlan, BackupState, Disk, DiskWork, HostId, Job, LastBackup, OperationId, RepositoryWork,
-    ShortName, Task, VmId, VmName, VmRecord,
+    BackupFailure, BackupPlan, BackupState, BackupTarget, Disk, DiskWork, HostId, LastBackup, Operation, OperationId,
+    RepositoryWork, ShortName, Task, VmId, VmName, VmRecord,
 };
 
 use crate::points::{self, AtHome};
@@ -58,7 +58,7 @@ pub fn expired_vms(view: &ClusterView, host: HostId, now_ms: u64) -> Vec<VmId> {
 
 fn is_expired(view: &ClusterView, record: &VmRecord, now_ms: u64) -> bool {
     let job = OperationId::from_uuid(record.id().as_uuid());
-    let has_ended = view.jobs.get(&job).is_none_or(|job| job.value.is_ended());
+    let has_ended = view.operations.get(&job).is_none_or(|job| job.value.is_ended());
     let is_old = now_ms.saturating_sub(record.created_at_ms()) >= DAY_MS;
     !record.is_deleted() && (has_ended && is_marked(record, TEST_LABEL) || is_old && is_marked(record, OPEN_LABEL))
 }
@@ -68,7 +68,7 @@ fn leftovers(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
     let earlier_ms = now_ms.saturating_sub(LONG_MS);
     let leftover = |record: &VmRecord| {
         let (vm, name) = (record.id(), &record.spec().name);
-        let test = view.jobs.get(&OperationId::from_uuid(vm.as_uuid()));
+        let test = view.operations.get(&OperationId::from_uuid(vm.as_uuid()));
         let replaced = points::of(view, vm).replaced.filter(|_| !record.is_deleted());
         let text = if is_expired(view, record, earlier_ms)
             && test.is_none_or(|job| job.value.updated_at_ms < earlier_ms)
@@ -182,7 +182,7 @@ fn is_test_due(plan: &BackupPlan, state: &BackupState, now_ms: u64) -> bool {
 /// The next job that plans want from this host: the backup that is oldest, and tests only when no backup is due.
 /// `utc_offset_s` gives the current offset of a time zone.
 pub fn due(view: &ClusterView, host: HostId, now_ms: u64, utc_offset_s: impl Fn(&str) -> i32) -> Option<Task> {
-    let open = view.jobs.values().map(|job| &job.value).filter(|job| !job.is_ended());
+    let open = view.unfinished_operations();
     let is_planned = |task: &Task| {
         matches!(
             task,
@@ -192,7 +192,9 @@ pub fn due(view: &ClusterView, host: HostId, now_ms: u64, utc_offset_s: impl Fn(
             }
         )
     };
-    let running = open.filter(|job| job.host == host && is_planned(&job.task)).count();
+    let running = open
+        .filter(|job| job.host() == Some(host) && is_planned(&job.task))
+        .count();
     let mut due = Vec::new();
     for record in view.vm_records() {
         let plans = plans_of(view, record).into_iter();
@@ -254,7 +256,7 @@ pub fn part_to_check(now_ms: u64) -> u32 {
 }
 
 fn open_tasks(view: &ClusterView) -> impl Iterator<Item = &Task> {
-    let open = view.jobs.values().map(|job| &job.value).filter(|job| !job.is_ended());
+    let open = view.unfinished_operations();
     open.map(|job| &job.task)
 }
 
@@ -385,7 +387,7 @@ fn overdue(
     let has_data = status.is_some_and(|status| !status.value.volumes.is_empty());
     // A host backs up few VMs at a time, and first those without a backup.
     let host = AtHome::of(view, record.id()).ok().map(|home| home.host);
-    let is_backing_up = |job: &Job| {
+    let is_backing_up = |job: &Operation| {
         let is_backup = matches!(
             job.task,
             Task::Disks {
@@ -393,9 +395,9 @@ fn overdue(
                 ..
             }
         );
-        is_backup && Some(job.host) == host && !job.is_ended() && !is_late(job.created_at_ms)
+        is_backup && job.host() == host && !job.is_ended() && !is_late(job.created_at_ms)
     };
-    let is_queued = state.failure.is_none() && view.jobs.values().any(|job| is_backing_up(&job.value));
+    let is_queued = state.failure.is_none() && view.operations.values().any(|job| is_backing_up(&job.value));
     let since_ms = record.created_at_ms().max(plan.created_at_ms.unwrap_or(0));
     (has_data && !is_queued && is_late(since_ms)).then(|| format!("Plan {name} has made none yet"))
 }
@@ -466,6 +468,65 @@ pub fn coverage(view: &ClusterView, sees: impl Fn(VmId) -> bool) -> Coverage {
         count(booted.max(), &mut found.known_to_boot, &mut found.oldest_booted_ms);
     }
     found
+}
+
+/// Adds a change of a target to a transaction, if the target still exists.
+pub fn edit_target(
+    view: &ClusterView,
+    name: &ShortName,
+    write: Transaction,
+    change: impl FnOnce(&mut BackupTarget),
+) -> Transaction {
+    let Some(stored) = view.backup_targets.get(name) else {
+        return write;
+    };
+    let mut target = stored.value.clone();
+    change(&mut target);
+    let write = write.expect(Key::BackupTarget(name.clone()), stored.revision);
+    write.put(Entry::BackupTarget(name.clone(), target))
+}
+
+/// Only a full check clears a problem that begins like this, and nothing else replaces it.
+const DAMAGED: &str = "its data is damaged";
+
+fn note_target_failure(target: &mut BackupTarget, work: RepositoryWork, is_damage: bool, text: &str) {
+    target.problem = match work {
+        RepositoryWork::WeeklyCheck | RepositoryWork::Check { reads_data: true } if is_damage => {
+            format!("{DAMAGED}: {text}")
+        }
+        _ if target.problem.starts_with(DAMAGED) => return,
+        RepositoryWork::Prune => format!("its pruning has failed: {text}"),
+        RepositoryWork::WeeklyCheck | RepositoryWork::Check { .. } => format!("its check has failed: {text}"),
+    };
+}
+
+/// Adds what has to be remembered when a job has failed.
+pub fn note_failure(view: &ClusterView, task: &Task, text: &str, is_damage: bool, now_ms: u64) -> Transaction {
+    let failure = Some(BackupFailure {
+        at_ms: now_ms,
+        text: text.to_owned(),
+    });
+    let noted = match task {
+        Task::Disks {
+            vm,
+            work: DiskWork::Backup { target, .. },
+            ..
+        } => points::edit(view, *vm, |points| {
+            points.backups.entry(target.clone()).or_default().failure = failure
+        }),
+        Task::Disks {
+            vm,
+            work: DiskWork::Test { target },
+            ..
+        } => points::edit(view, *vm, |points| {
+            points.backups.entry(target.clone()).or_default().test_failure = failure
+        }),
+        Task::Repository { target, work } => Some(edit_target(view, target, Transaction::new(), |it| {
+            note_target_failure(it, *work, is_damage, text);
+        })),
+        _ => None,
+    };
+    noted.unwrap_or_default()
 }
 
 #[cfg(test)]

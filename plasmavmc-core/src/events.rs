@@ -1,9 +1,9 @@
 //! Turns changes in the store into events that people and programs want to see.
 
 use plasmavmc_types::{
-    Copies, CopyState, Decision, HostId, HostRecord, Image, ImageName, InstanceNonce, Job, Leaving, Network,
-    ObservedState, Operation, OperationId, OperationState, Placement, PowerWanted, Session, ShortName, VmId, VmRecord,
-    VmRef, VmStatus,
+    Copies, CopyState, Decision, HostId, HostRecord, Image, ImageName, InstanceNonce, Leaving, Network, ObservedState,
+    Operation, OperationId, OperationState, Placement, PowerWanted, Session, ShortName, VmId, VmRecord, VmRef,
+    VmStatus,
 };
 
 use crate::audit::{AuditRecord, CallOutcome};
@@ -59,10 +59,9 @@ pub fn of(view: &ClusterView, changed: Changed<'_>) -> Option<Event> {
         Changed::Copies(vm, before, after) => of_copies(view, *vm, before?, after?),
         Changed::HostRecord(host, before, after) => of_host(*host, before, after),
         Changed::Session(host, before, after) => of_session(view, *host, before, after?),
-        Changed::Operation(id, before, after) => of_operation(*id, before, after?),
+        Changed::Operation(id, before, after) | Changed::Job(id, before, after) => of_operation(*id, before, after?),
         Changed::Network(name, before, after) => of_network(name, before, after),
         Changed::Image(name, before, after) => of_image(name, before, after),
-        Changed::Job(id, before, after) => of_job(*id, before, after?),
         // Decisions are visible in the changes that they make, except the decision to wait.
         Changed::Decision(_, _, after) => of_decision(view, after?),
         Changed::Audit(_, _, after) => Some(of_call(view, after?)),
@@ -254,24 +253,6 @@ fn of_image(name: &ImageName, before: Option<&Image>, after: Option<&Image>) -> 
     Some(Event::new(kind, format!("image {name} {what}")))
 }
 
-fn of_job(id: OperationId, before: Option<&Job>, after: &Job) -> Option<Event> {
-    let what = format!("{} of {}", after.task.word(), after.task.subject());
-    let is_same = before.is_some_and(|before| before.state == after.state);
-    let (kind, text) = match &after.state {
-        _ if is_same => return None,
-        OperationState::Pending | OperationState::Running => ("operation.begun", format!("{what} has begun")),
-        OperationState::Done => ("operation.ended", format!("{what} is done")),
-        OperationState::Failed(error) => ("operation.ended", format!("{what} failed: {error}")),
-        OperationState::Cancelled => ("operation.ended", format!("{what} was cancelled")),
-    };
-    let mut event = Event::new(kind, text).at(after.host);
-    event.operation = Some(id);
-    if let plasmavmc_types::Task::Disks { vm, .. } = &after.task {
-        event.vm = Some(*vm);
-    }
-    Some(event)
-}
-
 fn of_session(view: &ClusterView, host: HostId, before: Option<&Session>, after: &Session) -> Option<Event> {
     let name = view.host_name(host);
     let text = if !after.is_open() {
@@ -285,18 +266,21 @@ fn of_session(view: &ClusterView, host: HostId, before: Option<&Session>, after:
 }
 
 fn of_operation(id: OperationId, before: Option<&Operation>, after: &Operation) -> Option<Event> {
-    let what = format!("{} of VM {}", after.kind, after.vm_name);
+    let what = after.title();
     let (kind, text) = match (&after.state, before.map(|before| &before.state)) {
         (state, Some(before)) if state == before => return None,
         (OperationState::Pending, _) => ("operation.begun", format!("{what} was asked for")),
+        (OperationState::Running, None) if after.step.is_empty() => ("operation.begun", format!("{what} has begun")),
+        (OperationState::Running, _) if after.step.is_empty() => ("operation.running", format!("{what} has begun")),
         (OperationState::Running, _) => ("operation.running", format!("{what}: {}", after.step)),
         (OperationState::Done, _) => ("operation.ended", format!("{what} is done")),
         (OperationState::Failed(error), _) => ("operation.ended", format!("{what} failed: {error}")),
         (OperationState::Cancelled, _) => ("operation.ended", format!("{what} was cancelled")),
     };
-    let mut event = Event::new(kind, text).of_vm(after.vm);
+    let mut event = Event::new(kind, text);
+    event.vm = after.vm();
     event.operation = Some(id);
-    event.host = after.runner.map(|(host, _)| host);
+    event.host = after.host();
     Some(event)
 }
 

@@ -2,10 +2,9 @@
 
 use plasmavmc_types::{OperationKind, PowerWanted, VmId, VmState};
 
-use crate::boot;
 use crate::protection::why_not;
 use crate::view::{ClusterView, Heard};
-use crate::visible;
+use crate::{boot, visible};
 
 /// Why the VM is in its current state, and what it waits for.
 pub fn summary(view: &ClusterView, heard: &Heard, vm: VmId, voters: usize, now_ms: u64) -> String {
@@ -47,9 +46,9 @@ pub fn summary(view: &ClusterView, heard: &Heard, vm: VmId, voters: usize, now_m
         } else {
             format!(": {}", operation.step)
         };
-        let word = match operation.kind {
-            OperationKind::Stop { force: true } => "forced stop",
-            kind => kind.word(),
+        let word = match operation.action() {
+            Some(OperationKind::Stop { force: true }) => "forced stop",
+            _ => operation.task.word(),
         };
         text.push_str(&format!(" A {word} is under way{says}."));
     }

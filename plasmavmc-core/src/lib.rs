@@ -5,6 +5,7 @@
 //!   stored      everything that is stored, declared once: keys, values, their bytes (types: values)
 //!   transaction what it compares and what it writes; the output
 //!   lifecycle   what may be asked of a VM in which state
+//!   operations  long work: who runs it, what comes next, how it ends
 //!   visible     what a client is shown of VMs and hosts; explain says why
 //!   placement   which host a VM fits on, and why not on the others
 //!   addresses   which addresses a VM has in private networks
@@ -43,7 +44,6 @@ pub mod alerts;
 pub mod audit;
 pub mod backups;
 pub mod boot;
-pub mod cancel;
 pub mod code;
 pub mod conditions;
 pub mod copies;
@@ -58,6 +58,7 @@ pub mod liveness;
 pub mod logins;
 pub mod migration;
 pub mod opened;
+pub mod operations;
 pub mod originals;
 pub mod placement;
 pub mod plan;

@@ -22,8 +22,8 @@
 //! other. Only a forced stop or delete may overtake what is in progress.
 
 use plasmavmc_types::{
-    Operation, OperationError, OperationId, OperationKind, OperationState, PowerWanted, VmId, VmName, VmRecord, VmSpec,
-    VmState,
+    Operation, OperationError, OperationId, OperationKind, OperationState, PowerWanted, Task, VmId, VmName, VmRecord,
+    VmSpec, VmState,
 };
 
 use crate::code::Code;
@@ -53,18 +53,9 @@ impl Admission {
     /// The operation that a client can follow.
     pub fn operation(&self, id: OperationId, kind: OperationKind, vm: VmId, name: VmName, now_ms: u64) -> Operation {
         Operation {
-            id,
-            kind,
-            vm,
-            vm_name: name,
             state: self.state.clone(),
             step: self.step.clone(),
-            created_at_ms: now_ms,
-            updated_at_ms: now_ms,
-            deadline_ms: now_ms.saturating_add(patience_ms(kind)),
-            cancel_requested: false,
-            runner: None,
-            steps: Vec::new(),
+            ..Operation::new(id, Task::Lifecycle { vm, name, kind }, now_ms, patience_ms(kind))
         }
     }
 
@@ -235,7 +226,7 @@ pub(crate) fn refuse_deleted(record: &VmRecord, open: &[&Stored<Operation>]) -> 
     }
     let deleting = open
         .iter()
-        .find(|operation| operation.value.kind == OperationKind::Delete);
+        .find(|operation| operation.value.action() == Some(OperationKind::Delete));
     let message = format!("VM {} is being deleted, which cannot be undone", record.spec().name);
     Err(Rejection {
         operation: deleting.map(|operation| operation.value.id),
@@ -267,15 +258,18 @@ fn refuse_conflict(
         );
         return Err(refusal(Code::ResourceExhausted, "TOO_MANY_OPERATIONS", message));
     }
-    let stands_in_the_way = |operation: &&&Stored<Operation>| {
-        let under_way = operation.value.kind;
+    let stands_in_the_way = |under_way: OperationKind| {
         let is_overtaken = pulls_plug && under_way != kind;
         (under_way.is_order() || under_way == OperationKind::Migrate) && !is_overtaken
     };
-    let Some(other) = open.iter().find(stands_in_the_way).map(|operation| &operation.value) else {
+    let Some(other) = open
+        .iter()
+        .map(|operation| &operation.value)
+        .find(|other| other.is(stands_in_the_way))
+    else {
         return Ok(());
     };
-    let (word, id) = (other.kind, other.id);
+    let (word, id) = (other.task.word(), other.id);
     let message = format!(
         "VM {name} has a {word} under way (operation {id}): wait for its end, cancel it, or stop the VM with force"
     );
@@ -285,7 +279,7 @@ fn refuse_conflict(
     })
 }
 
-pub(crate) fn refusal(code: Code, reason: &'static str, message: String) -> Rejection {
+pub fn refusal(code: Code, reason: &'static str, message: String) -> Rejection {
     Rejection {
         code,
         reason,

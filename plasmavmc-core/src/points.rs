@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_types::{
-    CopyState, Disk, DiskFormat, DiskWork, HostId, Job, ObservedState, OperationId, OperationKind, PowerWanted,
+    CopyState, Disk, DiskFormat, DiskWork, HostId, ObservedState, Operation, OperationId, OperationKind, PowerWanted,
     ReplacedDisks, RestorePoints, ShortName, Snapshot, Task, VmId, VmRecord,
 };
 
@@ -58,8 +58,8 @@ pub fn of(view: &ClusterView, vm: VmId) -> RestorePoints {
 }
 
 /// The jobs that work on the disks of a VM now.
-pub fn jobs_of(view: &ClusterView, vm: VmId) -> impl Iterator<Item = (&Job, &DiskWork)> {
-    let open = view.jobs.values().map(|job| &job.value).filter(|job| !job.is_ended());
+pub fn jobs_of(view: &ClusterView, vm: VmId) -> impl Iterator<Item = (&Operation, &DiskWork)> {
+    let open = view.unfinished_operations();
     open.filter_map(move |job| match &job.task {
         Task::Disks { vm: of, work, .. } if *of == vm => Some((job, work)),
         _ => None,
@@ -113,8 +113,8 @@ pub fn tidy(layers: &[Layer], kept: &BTreeSet<String>) -> Option<Tidy> {
 }
 
 /// The job that makes an image from a disk of this VM now.
-pub fn image_job_of(view: &ClusterView, vm: VmId) -> Option<&Job> {
-    let mut open = view.jobs.values().map(|job| &job.value).filter(|job| !job.is_ended());
+pub fn image_job_of(view: &ClusterView, vm: VmId) -> Option<&Operation> {
+    let mut open = view.unfinished_operations();
     open.find(|job| matches!(&job.task, Task::CreateImage { vm: read, .. } if *read == vm))
 }
 

@@ -5,10 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use plasmavmc_types::{
     Address, AgentHealth, AttemptId, BootId, BridgeName, Capacity, Departure, Epoch, GuestFacts, Heartbeat,
     HeartbeatFields, HeartbeatSequence, HostFacts, HostId, HostMode, HostName, HostRecord, Image, ImageDigest,
-    ImageName, Incarnation, InstanceNonce, Job, Lan, Leaving, Network, NetworkKind, ObservedState, Operation,
-    OperationId, OperationKind, OperationState, Placement, PoolName, PowerWanted, Private, Progress, QemuProcess,
-    Session, SessionState, ShortName, Task, Usage, VmId, VmName, VmNumber, VmRecord, VmSpec, VmSpecFields, VmStatus,
-    VmStatusFields,
+    ImageName, Incarnation, InstanceNonce, Lan, Leaving, Network, NetworkKind, ObservedState, Operation, OperationId,
+    OperationKind, OperationState, Placement, PoolName, PowerWanted, Private, QemuProcess, Session, SessionState,
+    ShortName, Task, Usage, VmId, VmName, VmNumber, VmRecord, VmSpec, VmSpecFields, VmStatus, VmStatusFields,
 };
 
 use crate::view::{ClusterView, Heard, Stored};
@@ -299,23 +298,17 @@ impl Cluster {
     }
 
     /// This host pulls an image, in its first session.
-    pub fn with_job(mut self, number: u32, host: u32, edit: impl FnOnce(&mut Job)) -> Self {
+    pub fn with_job(mut self, number: u32, host: u32, edit: impl FnOnce(&mut Operation)) -> Self {
         let image = image();
-        let mut job = Job {
-            id: operation_id(number),
-            task: Task::PullImage {
-                image: image.name,
-                source: image.source,
-                pool: PoolName::new("default").unwrap(),
-            },
+        let task = Task::PullImage {
+            image: image.name,
+            source: image.source,
+            pool: PoolName::new("default").unwrap(),
+        };
+        let mut job = Operation {
             state: OperationState::Running,
-            step: String::new(),
-            progress: Progress::default(),
-            created_at_ms: NOW_MS,
-            updated_at_ms: NOW_MS,
-            cancel_requested: false,
-            host: host_id(host),
-            epoch: Epoch::FIRST,
+            runner: Some((host_id(host), Epoch::FIRST)),
+            ..Operation::new(operation_id(number), task, NOW_MS, 3_600_000)
         };
         edit(&mut job);
         let revision = self.revision();
@@ -335,20 +328,12 @@ impl Cluster {
         kind: OperationKind,
         edit: impl FnOnce(&mut Operation),
     ) -> Self {
-        let mut operation = Operation {
-            id: operation_id(number),
-            kind,
+        let task = Task::Lifecycle {
             vm: vm_id(vm),
-            vm_name: VmName::new(format!("vm{vm}")).unwrap(),
-            state: OperationState::Pending,
-            step: String::new(),
-            created_at_ms: NOW_MS,
-            updated_at_ms: NOW_MS,
-            deadline_ms: NOW_MS + 60_000,
-            cancel_requested: false,
-            runner: None,
-            steps: Vec::new(),
+            name: VmName::new(format!("vm{vm}")).unwrap(),
+            kind,
         };
+        let mut operation = Operation::new(operation_id(number), task, NOW_MS, 60_000);
         edit(&mut operation);
         let revision = self.revision();
         self.view

@@ -9,8 +9,8 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use plasmavmc_types::{
-    DiskWork, Invalid, LabelKey, LabelValue, NicNetwork, UserName, VmId, VmName, VmRecord, VmRecordParts, VmRef,
-    VmSpec, VmSpecFields,
+    DiskWork, Invalid, LabelKey, LabelValue, NicNetwork, Operation, UserName, VmId, VmName, VmRecord, VmRecordParts,
+    VmRef, VmSpec, VmSpecFields,
 };
 
 use crate::code::Code;
@@ -73,6 +73,22 @@ impl Scope {
         is_gone || self.sees(view, vm)
     }
 
+    /// Whether the caller finds an operation in lists: it is about a VM that the caller sees, or the caller asked for it.
+    pub fn lists(&self, view: &ClusterView, operation: &Operation) -> bool {
+        match (self, operation.vm()) {
+            (Self::All, _) => true,
+            (_, Some(vm)) => self.sees(view, vm),
+            (Self::Only { user, .. }, None) => operation.requester.as_ref().is_some_and(|by| by.name == user.as_str()),
+        }
+    }
+
+    /// Whether the caller may follow an operation by its id. Anybody who asks for an image joins the pull of it.
+    pub fn follows(&self, view: &ClusterView, operation: &Operation) -> bool {
+        self.lists(view, operation)
+            || operation.task.image().is_some()
+            || operation.vm().is_some_and(|vm| self.sees_or_saw(view, vm))
+    }
+
     /// The cluster, to check a request against and to explain it: other VMs take their room, addresses and ports, but
     /// cannot be found by name or number, and messages do not name them.
     pub fn told<'a>(&self, view: &'a ClusterView) -> Cow<'a, ClusterView> {
@@ -89,7 +105,6 @@ impl Scope {
             addresses: view.addresses.clone(),
             exposed_ports: view.exposed_ports.clone(),
             images: view.images.clone(),
-            jobs: view.jobs.clone(),
             operations: view.operations.clone(),
             decisions: view.decisions.clone(),
             names: view.names.clone(),

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use plasmavmc_types::{Decision, Heartbeat, HostId, Nic, Operation, VmId, VmRecord};
+use plasmavmc_types::{Decision, Heartbeat, HostId, Nic, Operation, Requester, VmId, VmRecord};
 
 use crate::stored::{DecisionId, Entry, Key};
 use crate::view::{ClusterView, Stored, VmView, revision_of};
@@ -110,7 +110,27 @@ impl Transaction {
 
     /// Replaces the operation that was seen with its next version.
     pub fn replace_operation(self, seen: &Stored<Operation>, next: Operation) -> Self {
-        self.expect(Key::Operation(next.id), seen.revision).put(next)
+        self.expect(Key::of_operation(&next), seen.revision).put(next)
+    }
+
+    /// Records who asked for the operations that this transaction creates.
+    pub fn requested_by(mut self, requester: Option<&Requester>) -> Self {
+        for entry in &mut self.puts {
+            if self.expects.get(&entry.key()) == Some(&0)
+                && let Entry::Operation(_, operation) | Entry::Job(_, operation) = entry
+            {
+                operation.requester = requester.cloned();
+            }
+        }
+        self
+    }
+
+    /// Adds the comparisons, writes and deletions of a transaction that was decided on the same view.
+    pub fn and(mut self, other: Self) -> Self {
+        self.expects.extend(other.expects);
+        self.puts.extend(other.puts);
+        self.deletes.extend(other.deletes);
+        self
     }
 
     /// Creates a VM: its record, name, number, addresses and exposed ports, none of which may exist yet.

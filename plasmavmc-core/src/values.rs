@@ -262,6 +262,9 @@ impl User {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DroppedImage {
     pub at_ms: u64,
+    /// The operation that is adding the file. The file is removed only if that ends without a record of the image.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unless_added_by: Option<OperationId>,
 }
 
 /// Records that the disks of a deleted VM were kept. Only the hosts know which of them still exist.

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 
 use plasmavmc_types::{
-    BackupPlan, BackupTarget, BridgeName, CardName, Copies, Decision, Departure, Environment, Heartbeat, HostFacts,
-    HostId, HostName, HostRecord, Image, ImageDigest, ImageName, Job, Migration, Network, NetworkAddress, NetworkKind,
-    NicNetwork, ObservedState, Operation, OperationId, Placement, PoolStamps, RequestId, RestorePoints, Session,
-    ShortName, Timings, TokenId, UserName, VmId, VmName, VmNumber, VmRecord, VmRef, VmStatus,
+    BackupPlan, BackupTarget, BridgeName, CardName, Copies, Decision, Departure, Environment, Epoch, Heartbeat,
+    HostFacts, HostId, HostName, HostRecord, Image, ImageDigest, ImageName, Migration, Network, NetworkAddress,
+    NetworkKind, NicNetwork, ObservedState, Operation, OperationId, Placement, PoolStamps, RequestId, RestorePoints,
+    Session, ShortName, Timings, TokenId, UserName, VmId, VmName, VmNumber, VmRecord, VmRef, VmStatus,
 };
 
 use crate::audit::AuditRecord;
@@ -131,7 +131,6 @@ pub struct ClusterView {
     pub dropped_images: BTreeMap<ImageDigest, Stored<DroppedImage>>,
     /// By the id of the deleted VM.
     pub kept_disks: BTreeMap<VmId, Stored<KeptDisks>>,
-    pub jobs: BTreeMap<OperationId, Stored<Job>>,
     pub operations: BTreeMap<OperationId, Stored<Operation>>,
     pub decisions: BTreeMap<DecisionId, Stored<Decision>>,
     /// Calls that were carried out.
@@ -274,12 +273,28 @@ impl ClusterView {
         }
     }
 
-    /// The operations on a VM that have not ended, oldest first.
+    /// All operations that have not ended.
+    pub fn unfinished_operations(&self) -> impl Iterator<Item = &Operation> {
+        self.operations
+            .values()
+            .map(|stored| &stored.value)
+            .filter(|operation| !operation.is_ended())
+    }
+
+    /// The epoch of a host's session, if that is open.
+    pub fn open_epoch(&self, host: HostId) -> Option<Epoch> {
+        let session = &self.hosts.get(&host)?.session.as_ref()?.value;
+        session.is_open().then_some(session.epoch)
+    }
+
+    /// The lifecycle operations of a VM that have not ended, oldest first.
     pub fn open_operations(&self, vm: VmId) -> Vec<&Stored<Operation>> {
         let mut open: Vec<_> = self
             .operations
             .values()
-            .filter(|operation| operation.value.vm == vm && !operation.value.is_ended())
+            .filter(|operation| {
+                operation.value.lifecycle().is_some_and(|(of, _)| of == vm) && !operation.value.is_ended()
+            })
             .collect();
         open.sort_by_key(|operation| (operation.value.created_at_ms, operation.value.id));
         open

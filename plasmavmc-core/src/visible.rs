@@ -268,9 +268,9 @@ fn waiting_reason(view: &ClusterView, id: VmId, vm: &VmView) -> String {
 fn starting_step(view: &ClusterView, id: VmId) -> Option<String> {
     let starts = |operation: &&Stored<Operation>| {
         let operation = &operation.value;
-        operation.vm == id
+        operation.vm() == Some(id)
             && !operation.is_ended()
-            && matches!(operation.kind, OperationKind::Create | OperationKind::Start)
+            && matches!(operation.action(), Some(OperationKind::Create | OperationKind::Start))
     };
     let found = view.operations.values().find(starts)?;
     Some(found.value.step.clone()).filter(|step| !step.is_empty())

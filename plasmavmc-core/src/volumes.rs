@@ -4,10 +4,13 @@
 
 use std::collections::BTreeSet;
 
-use plasmavmc_types::{Disk, DiskLocation, HostId, ShortName, VmId, VmName, VmSpec, Volume};
+use plasmavmc_types::{
+    Disk, DiskLocation, HostId, Image, ImageDigest, OperationId, ShortName, VmId, VmName, VmSpec, Volume,
+};
 
-use crate::stored::KeptDisks;
-use crate::view::{ClusterView, VmView};
+use crate::stored::{DroppedImage, Entry, KeptDisks, Key};
+use crate::transaction::Transaction;
+use crate::view::{ClusterView, Stored, VmView};
 
 /// Who has a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -94,7 +97,16 @@ pub fn unused_images(view: &ClusterView) -> BTreeSet<ShortName> {
         .collect();
     // The same image may have been pulled under another name at the moment at which it was dropped.
     used.extend(view.images.values().map(|image| image.value.digest.volume()));
-    let dropped = view.dropped_images.keys().map(|digest| digest.volume());
+    let is_open = |id| {
+        view.operations
+            .get(&id)
+            .is_some_and(|operation| !operation.value.is_ended())
+    };
+    let dropped = view
+        .dropped_images
+        .iter()
+        .filter(|(_, dropped)| !dropped.value.unless_added_by.is_some_and(is_open));
+    let dropped = dropped.map(|(digest, _)| digest.volume());
     dropped.filter(|volume| !used.contains(volume)).collect()
 }
 
@@ -106,6 +118,36 @@ fn device_with<'a>(spec: &'a VmSpec, image: &DiskLocation) -> Option<&'a ShortNa
         .find(|disk| disk.location == *image || disk.backing.iter().any(|base| base.location == *image));
     let cdrom = || spec.cdroms.iter().find(|cdrom| cdrom.image.as_ref() == Some(image));
     disk.map(|disk| &disk.name).or_else(|| cdrom().map(|cdrom| &cdrom.name))
+}
+
+/// Lets the hosts remove an image's file, unless another image is the same file.
+pub fn drop_image(view: &ClusterView, write: Transaction, image: &Image, now_ms: u64) -> Transaction {
+    let is_same = |other: &Stored<Image>| other.value.digest == image.digest && other.value.name != image.name;
+    if view.images.values().any(is_same) {
+        return write;
+    }
+    let key = Key::DroppedImage(image.digest);
+    let dropped = DroppedImage {
+        at_ms: now_ms,
+        unless_added_by: None,
+    };
+    write
+        .expect_seen(key, view.dropped_images.get(&image.digest))
+        .put(Entry::DroppedImage(image.digest, dropped))
+}
+
+/// Records a file before it gets its name in a pool, so that it is removed if the operation never stores its image.
+pub fn announce_image(view: &ClusterView, digest: ImageDigest, by: OperationId, now_ms: u64) -> Transaction {
+    if view.images.values().any(|image| image.value.digest == digest) {
+        return Transaction::new();
+    }
+    let dropped = DroppedImage {
+        at_ms: now_ms,
+        unless_added_by: Some(by),
+    };
+    Transaction::new()
+        .expect_seen(Key::DroppedImage(digest), view.dropped_images.get(&digest))
+        .put(Entry::DroppedImage(digest, dropped))
 }
 
 #[cfg(test)]
@@ -201,7 +243,10 @@ mod tests {
         });
         let pulled_again = image();
         for dropped in [digest(1), digest(2), digest(3), pulled_again.digest] {
-            let note = DroppedImage { at_ms: 1 };
+            let note = DroppedImage {
+                at_ms: 1,
+                unless_added_by: None,
+            };
             cluster.view.put(Entry::DroppedImage(dropped, note), 1);
         }
         cluster.view.put(pulled_again.into(), 1);

@@ -67,9 +67,8 @@ steps! {
     HAND_OVER = "migration-commit": "A VM is given to the destination of its migration.";
     ARRIVE = "migration-arrive": "A guest goes on at the destination of its migration.";
     INHERIT = "inherit": "What runs on this host is taken over.";
-    PULL = "pull": "The job that pulls an image is written down.";
+    ENGINE = "engine": "The engine stores an operation, its progress, a result of it, or its end.";
     IMPORT = "import": "An image that was converted gets its name in a pool.";
-    RECORD = "record": "An image is written down, with the end of its job.";
     COPY = "copy": "A copy of an image gets its name in another pool.";
     CLEAN = "clean": "The file of a dropped image is removed.";
 }

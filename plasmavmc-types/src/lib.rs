@@ -17,7 +17,6 @@ mod host;
 mod ids;
 mod image;
 mod invalid;
-mod job;
 mod migration;
 mod name;
 mod network;
@@ -48,11 +47,13 @@ pub use ids::{
 };
 pub use image::{Image, ImageDigest, ImageName};
 pub use invalid::{Checks, Invalid, Problem};
-pub use job::{DiskWork, Job, Progress, RepositoryWork, Task};
 pub use migration::{Migration, MigrationSide, Receiver};
 pub use name::{HostName, LabelKey, LabelValue, PoolName, RequestId, ShortName, TokenId, UserName, VmName};
 pub use network::{Lan, Network, NetworkAddress, NetworkKind, Private, is_made_by_people};
-pub use operation::{Decision, Operation, OperationError, OperationKind, OperationState, OperationStep};
+pub use operation::{
+    Decision, DiskWork, Operation, OperationError, OperationKind, OperationState, OperationStep, Progress,
+    RepositoryWork, Requester, Task,
+};
 pub use points::{
     BackupFailure, BackupState, BootedBackup, Consistency, LastBackup, ReplacedDisks, RestorePoints, Snapshot,
 };

@@ -1,6 +1,7 @@
 //! Operations.
 
-use plasmavmc_proto::api::{Operation, OperationStep, Progress, operation::State};
+use plasmavmc_proto::api::operation::State;
+use plasmavmc_proto::api::{Operation, OperationStep, Progress};
 
 use super::detail::Detail;
 use super::image::show_bytes;
@@ -86,7 +87,9 @@ pub fn operation_text(operation: &Operation, now_ms: u64) -> String {
     if let Some(error) = &operation.error {
         detail.line("error", &error.message).line("reason", &error.reason);
     }
-    detail.line("host", &operation.host);
+    detail
+        .line("host", &operation.host)
+        .line("requested by", &operation.requested_by);
     detail.line(
         "begun",
         format!(

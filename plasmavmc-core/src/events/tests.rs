@@ -144,17 +144,17 @@ fn images_come_are_replaced_and_go() {
 #[test]
 fn the_progress_of_a_job_is_no_event_but_its_end_is() {
     let view = cluster().with_job(1, 2, |_| ()).view;
-    let running = &view.jobs[&operation_id(1)].value;
+    let running = &view.operations[&operation_id(1)].value;
     let of_job = |before, after, expected| check(&view, Changed::Job(&running.id, before, after), expected);
     let begun = ("operation.begun", "pull of image debian-12 has begun");
     let event = of_job(None, Some(running), Some(begun)).unwrap();
     assert_eq!((event.operation, event.host), (Some(running.id), Some(host_id(2))));
-    let further = Job {
+    let further = Operation {
         step: "converts it".to_owned(),
         ..running.clone()
     };
     of_job(Some(running), Some(&further), None);
-    let failed = Job {
+    let failed = Operation {
         state: OperationState::Failed(Code::Aborted.error("X", "it went wrong")),
         ..running.clone()
     };

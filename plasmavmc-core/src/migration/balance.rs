@@ -68,7 +68,7 @@ pub fn propose(view: &ClusterView, heard: &Heard) -> Vec<Move> {
 /// The VMs that the controller leaves alone, because their migration has failed a short while ago.
 pub(crate) fn resting(view: &ClusterView, now_ms: u64) -> BTreeSet<VmId> {
     let recent = given_up(view).filter(|it| now_ms.abs_diff(it.value.updated_at_ms) < 24 * HOUR_MS);
-    recent.map(|it| it.value.vm).collect()
+    recent.filter_map(|it| it.value.vm()).collect()
 }
 
 impl<'a> Chooser<'a> {

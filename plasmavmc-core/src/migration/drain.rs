@@ -68,7 +68,7 @@ impl<'a> Chooser<'a> {
         let departs = known.is_some_and(|host| host.departure().is_some());
         let asked_at = known.and_then(|host| host.record.as_ref()).map_or(0, |it| it.revision);
         let tried = given_up(view).filter(|operation| operation.revision > asked_at);
-        let tried: BTreeMap<_, _> = tried.map(|it| (it.value.vm, &it.value.state)).collect();
+        let tried: BTreeMap<_, _> = tried.filter_map(|it| Some((it.value.vm()?, &it.value.state))).collect();
         let mut drain = Drain::default();
         for (vm, record, _) in living(view).filter(|(.., on)| *on == host) {
             let (id, name) = (record.id(), &record.spec().name);

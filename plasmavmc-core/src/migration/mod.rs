@@ -184,7 +184,7 @@ fn living(view: &ClusterView) -> impl Iterator<Item = (&VmView, &VmRecord, HostI
 fn given_up(view: &ClusterView) -> impl Iterator<Item = &Stored<Operation>> {
     let has_failed = |it: &Operation| matches!(it.state, OperationState::Failed(_) | OperationState::Cancelled);
     let operations = view.operations.values();
-    operations.filter(move |it| it.value.kind == OperationKind::Migrate && has_failed(&it.value))
+    operations.filter(move |it| it.value.action() == Some(OperationKind::Migrate) && has_failed(&it.value))
 }
 
 /// The host that was asked for, or the best one. The host of a replica comes first: only the memory has to be sent.
@@ -265,7 +265,7 @@ pub fn give_up(
 ) -> Transaction {
     let write = delete(vm, migration);
     let Some(operation) = operation else { return write };
-    let message = format!("VM {} was not migrated: {why}", operation.value.vm_name);
+    let message = format!("{} was not migrated: {why}", operation.value.task.subject());
     let failed = OperationState::Failed(Code::FailedPrecondition.error("MIGRATION_FAILED", message));
     write.replace_operation(operation, operation.value.moved(failed, "given up", now_ms))
 }

@@ -4,7 +4,7 @@ use plasmavmc_types::{Departure, HostMode, Leaving, ObservedState, VmSpecFields}
 
 use super::drain::{Fate, fates};
 use super::*;
-use crate::cancel::cancel;
+use crate::operations::cancel::cancel;
 use crate::plan::plan;
 use crate::samples::{Cluster, NOW_MS, host_id, operation_id, vm_id};
 

@@ -144,7 +144,8 @@ impl<'a> Planning<'a> {
     fn end_stops(&mut self, change: Transaction, vm: VmId, host: &str) -> Transaction {
         let open = self.open.get(&vm).cloned().unwrap_or_default();
         let is_stop = |operation: &&&Stored<Operation>| {
-            matches!(operation.value.kind, OperationKind::Stop { .. }) && !self.touched.contains(&operation.value.id)
+            matches!(operation.value.action(), Some(OperationKind::Stop { .. }))
+                && !self.touched.contains(&operation.value.id)
         };
         let stops: Vec<_> = open.iter().filter(is_stop).take(OPERATIONS_AT_ONCE).copied().collect();
         stops.into_iter().fold(change, |change, operation| {

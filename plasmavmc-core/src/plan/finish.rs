@@ -4,14 +4,14 @@
 //! operations that were cancelled before they began, that were completed while their host could not write, or that are
 //! past their deadline.
 
-use plasmavmc_types::{Job, ObservedState, Operation, OperationKind, OperationState, PowerWanted, VmRecord, VmStatus};
+use plasmavmc_types::{ObservedState, Operation, OperationKind, OperationState, PowerWanted, VmRecord, VmStatus};
 
 use super::failover::may_be_reassigned;
 use super::forget::{end_with_vm, runs_no_more};
 use super::{ControlKind, Planning};
-use crate::cancel::cancelled;
 use crate::code::Code;
-use crate::stored::Key;
+use crate::operations;
+use crate::operations::cancel::cancelled;
 use crate::transaction::Transaction;
 use crate::view::{Stored, VmView};
 use crate::visible::{HostState, after_failure, host, seconds};
@@ -31,43 +31,27 @@ impl<'a> Planning<'a> {
                 let ended = operation.value.moved(state, step, self.now_ms);
                 let change = Transaction::new().replace_operation(operation, ended);
                 self.touched.insert(operation.value.id);
-                self.act(ControlKind::FinishOperation, Some(operation.value.vm), change);
+                self.act(ControlKind::FinishOperation, operation.value.vm(), change);
             }
         }
     }
 
-    /// Ends the jobs of hosts that can no longer do so, because their session is over. After a restart of its server, a
-    /// host goes on in its session, and ends its jobs itself.
-    pub(super) fn finish_jobs(&mut self) {
-        let is_lost = |job: &&Stored<Job>| {
-            let session = self
-                .view
-                .hosts
-                .get(&job.value.host)
-                .and_then(|host| host.session.as_ref());
-            let runs = session.is_some_and(|session| session.value.is_open() && session.value.epoch == job.value.epoch);
-            !job.value.is_ended() && !runs
-        };
-        let lost: Vec<_> = self.view.jobs.values().filter(is_lost).collect();
-        for job in lost {
-            let host = self.view.host_name(job.value.host);
-            let message = format!("host {host} was lost during it: ask for it again");
-            let ended = Job {
-                state: OperationState::Failed(Code::Aborted.error("HOST_LOST", message)),
-                updated_at_ms: self.now_ms,
-                ..job.value.clone()
-            };
-            let change = Transaction::new().expect(Key::Job(ended.id), job.revision).put(ended);
-            self.act(ControlKind::FinishOperation, None, change);
+    /// Ends the operations that the engine of their host can no longer end.
+    pub(super) fn finish_orphans(&mut self) {
+        for operation in self.view.operations.values() {
+            if let Some(error) = operations::orphaned(self.view, &operation.value, self.now_ms) {
+                let change = operations::finish(self.view, operation, &Err(error), self.now_ms);
+                self.act(ControlKind::FinishOperation, None, change);
+            }
         }
     }
 
     fn ending(&self, operation: &Stored<Operation>) -> Option<(OperationState, String)> {
-        let vm = self.view.vms.get(&operation.value.vm);
+        let (id, kind) = operation.value.lifecycle()?;
+        let vm = self.view.vms.get(&id);
         let Some((vm, record)) = vm.and_then(|vm| Some((vm, &vm.record.as_ref()?.value))) else {
             return Some(end_with_vm(operation));
         };
-        let kind = operation.value.kind;
         if record.is_deleted() && kind != OperationKind::Delete {
             return Some(end_with_vm(operation));
         }
@@ -126,7 +110,7 @@ impl<'a> Planning<'a> {
     fn is_late(&self, operation: &Operation, vm: &VmView) -> bool {
         let owner = vm.placement.as_ref().map(|placement| placement.value.host);
         let is_there = owner.is_some_and(|owner| host(self.view, self.heard, owner).state == HostState::Alive);
-        let grace_ms = if operation.kind.is_order() && is_there {
+        let grace_ms = if operation.is(OperationKind::is_order) && is_there {
             GRACE_MS
         } else {
             0
@@ -136,23 +120,20 @@ impl<'a> Planning<'a> {
 
     fn late(&self, operation: &Operation, vm: &VmView) -> (OperationState, String) {
         let took = seconds(operation.deadline_ms.saturating_sub(operation.created_at_ms));
-        let mut message = format!(
-            "the {} of VM {} was not done within {took}",
-            operation.kind, operation.vm_name
-        );
+        let mut message = format!("the {} was not done within {took}", operation.title());
         if !operation.step.is_empty() {
             message = format!("{message}: {}", operation.step);
         }
-        let (reason, what_follows) = match operation.kind {
-            kind if kind.starts_vm() && vm.placement.is_none() => (
+        let (reason, what_follows) = match operation.action() {
+            Some(kind) if kind.starts_vm() && vm.placement.is_none() => (
                 "NO_HOST_FITS",
                 "the VM stays wanted on and is placed as soon as a host fits; stop or delete it if that is not wanted",
             ),
-            kind if kind.starts_vm() => (
+            Some(kind) if kind.starts_vm() => (
                 "NOT_STARTED",
                 "the VM stays wanted on; `explain` tells what it waits for",
             ),
-            OperationKind::Delete => (
+            Some(OperationKind::Delete) => (
                 "NOT_CONFIRMED",
                 "the VM stays deleted and is taken out as soon as its host confirms that nothing of it runs and that its disks are removed",
             ),

@@ -78,8 +78,8 @@ fn has_copies(view: &ClusterView, vm: &VmView) -> bool {
 
 /// How an operation ends if its VM no longer exists.
 pub(super) fn end_with_vm(operation: &Stored<Operation>) -> (OperationState, String) {
-    match operation.value.kind {
-        OperationKind::Delete => (OperationState::Done, "nothing is left of it".to_owned()),
+    match operation.value.action() {
+        Some(OperationKind::Delete) => (OperationState::Done, "nothing is left of it".to_owned()),
         _ => {
             let error = Code::Aborted.error("VM_DELETED", "the VM was deleted meanwhile");
             (OperationState::Failed(error), "the VM was deleted".to_owned())

@@ -1,4 +1,4 @@
-//! Removes what was kept long enough: operations and jobs that have ended, and notes about dropped images and kept
+//! Removes what was kept long enough: operations that have ended, and notes about dropped images and kept
 //! disks. Old requests and decisions are removed by the code that runs the plan, because a view does not show all of
 //! them.
 
@@ -37,7 +37,6 @@ impl Planning<'_> {
         }
     }
 
-    /// Clients follow jobs as operations, so both are kept equally long.
     fn old_operations(&self) -> Vec<Ended> {
         let operations = self
             .view
@@ -45,12 +44,10 @@ impl Planning<'_> {
             .values()
             .filter(|operation| operation.value.is_ended());
         let operations = operations.map(|operation| {
-            let key = Key::Operation(operation.value.id);
+            let key = Key::of_operation(&operation.value);
             (operation.value.updated_at_ms, key, operation.revision)
         });
-        let jobs = self.view.jobs.values().filter(|job| job.value.is_ended());
-        let jobs = jobs.map(|job| (job.value.updated_at_ms, Key::Job(job.value.id), job.revision));
-        let mut ended: Vec<Ended> = operations.chain(jobs).collect();
+        let mut ended: Vec<Ended> = operations.collect();
         ended.sort_unstable();
         let beyond = beyond(ended.len(), KEEP_OPERATIONS);
         let is_old = |at_ms: u64| at_ms.saturating_add(KEEP_OPERATIONS_MS) < self.now_ms;

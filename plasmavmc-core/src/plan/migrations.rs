@@ -63,7 +63,7 @@ impl Planning<'_> {
         let pause_ms = HOUR_MS / u64::from(self.view.settings().balance_per_hour?.get());
         let mut recent = self.view.operations.values().map(|it| &it.value);
         let is_recent = |it: &Operation| !it.is_ended() || self.now_ms.abs_diff(it.created_at_ms) < pause_ms;
-        if recent.any(|it| it.kind == OperationKind::Migrate && is_recent(it)) {
+        if recent.any(|it| it.action() == Some(OperationKind::Migrate) && is_recent(it)) {
             return None;
         }
         let (planned, gain) = chooser.balance(&resting(self.view, self.now_ms))?;

@@ -37,6 +37,7 @@ mod moves;
 mod notes;
 mod place;
 
+use plasmavmc_types::OperationKind;
 use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_types::{Decision, HostId, Operation, OperationId, PowerWanted, VmId, VmRecord};
@@ -105,7 +106,7 @@ pub fn plan(view: &ClusterView, heard: &Heard, now_ms: u64) -> Vec<ControlAction
     planning.forget_deleted();
     planning.end_migrations();
     planning.finish_operations();
-    planning.finish_jobs();
+    planning.finish_orphans();
     planning.fail_over();
     planning.place_all();
     planning.move_stopped();
@@ -137,7 +138,9 @@ impl<'a> Planning<'a> {
     fn of(view: &'a ClusterView, heard: &'a Heard, now_ms: u64) -> Self {
         let mut open = BTreeMap::<VmId, Vec<&Stored<Operation>>>::new();
         for operation in view.operations.values().filter(|operation| !operation.value.is_ended()) {
-            open.entry(operation.value.vm).or_default().push(operation);
+            if let Some((vm, _)) = operation.value.lifecycle() {
+                open.entry(vm).or_default().push(operation);
+            }
         }
         for operations in open.values_mut() {
             operations.sort_by_key(|operation| (operation.value.created_at_ms, operation.value.id));
@@ -176,15 +179,17 @@ impl<'a> Planning<'a> {
     /// transaction takes.
     fn starts_of(&self, vm: VmId) -> Vec<&'a Stored<Operation>> {
         let open = self.open.get(&vm).into_iter().flatten().copied();
-        open.filter(|operation| operation.value.kind.starts_vm() && !self.touched.contains(&operation.value.id))
-            .take(OPERATIONS_AT_ONCE)
-            .collect()
+        open.filter(|operation| {
+            operation.value.is(OperationKind::starts_vm) && !self.touched.contains(&operation.value.id)
+        })
+        .take(OPERATIONS_AT_ONCE)
+        .collect()
     }
 
     /// Whether a host is carrying out an order for this VM.
     fn is_being_ordered(&self, vm: VmId) -> bool {
         let mut open = self.open.get(&vm).into_iter().flatten();
-        open.any(|operation| operation.value.kind.is_order() && operation.value.runner.is_some())
+        open.any(|operation| operation.value.is(OperationKind::is_order) && operation.value.runner.is_some())
     }
 }
 

@@ -150,9 +150,8 @@ impl<'a> Placed<'a> {
     /// A restart or reboot that a server on this host has taken.
     pub fn new_start(&self) -> Option<&'a Stored<Operation>> {
         self.operations().find(|operation| {
-            let kind = operation.value.kind;
-            let starts_anew = matches!(kind, OperationKind::Restart { .. } | OperationKind::Reboot);
-            starts_anew && self.is_taken_here(operation)
+            let starts_anew = |kind| matches!(kind, OperationKind::Restart { .. } | OperationKind::Reboot);
+            operation.value.is(starts_anew) && self.is_taken_here(operation)
         })
     }
 
@@ -171,7 +170,7 @@ impl<'a> Placed<'a> {
             _ => kind.is_order(),
         };
         self.operations()
-            .any(|operation| is_under_way(operation.value.kind) && self.is_taken_here(operation))
+            .any(|operation| operation.value.is(is_under_way) && self.is_taken_here(operation))
     }
 
     /// The state of the VM as this host sees it.

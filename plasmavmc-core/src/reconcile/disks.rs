@@ -34,8 +34,9 @@ pub(super) fn tell(placed: &Placed<'_>) -> Option<HostAction> {
         return None;
     }
     let text = format!("its disks are not removed yet: {}", failure.text);
-    let is_news =
-        |operation: &&Stored<Operation>| operation.value.kind == OperationKind::Delete && operation.value.step != text;
+    let is_news = |operation: &&Stored<Operation>| {
+        operation.value.action() == Some(OperationKind::Delete) && operation.value.step != text
+    };
     let waiting: Vec<_> = placed.operations().filter(is_news).take(OPERATIONS_AT_ONCE).collect();
     let change = waiting.iter().fold(placed.guarded(), |change, operation| {
         let state = operation.value.state.clone();

@@ -121,7 +121,7 @@ fn failed(placed: &Placed<'_>, reason: &str, exit: Option<Exit>, crashes: Vec<u6
 
 /// Ends the stop operations that wait for this.
 fn finish_stops(placed: &Placed<'_>, change: Transaction) -> Transaction {
-    let is_stop = |operation: &&Stored<Operation>| matches!(operation.value.kind, OperationKind::Stop { .. });
+    let is_stop = |operation: &&Stored<Operation>| matches!(operation.value.action(), Some(OperationKind::Stop { .. }));
     let stops = placed.operations().filter(is_stop).take(OPERATIONS_AT_ONCE);
     stops.fold(change, |change, operation| {
         let ended = operation

@@ -362,7 +362,7 @@ impl Here {
         });
         let mut vms: BTreeMap<VmId, HereVm> = vms.collect();
         for operation in view.operations.values() {
-            let Some(vm) = vms.get_mut(&operation.value.vm) else {
+            let Some(vm) = operation.value.lifecycle().and_then(|(vm, _)| vms.get_mut(&vm)) else {
                 continue;
             };
             if !operation.value.is_ended() {
@@ -400,7 +400,10 @@ impl Here {
 /// Whether this is a restart or reboot that failed after its guest may have been asked to power off. Those that fail
 /// because of a precondition have asked nothing.
 fn may_have_asked(operation: &Operation) -> bool {
-    let starts_anew = matches!(operation.kind, OperationKind::Restart { .. } | OperationKind::Reboot);
+    let starts_anew = matches!(
+        operation.action(),
+        Some(OperationKind::Restart { .. } | OperationKind::Reboot)
+    );
     let is_refused = |error: &OperationError| error.code == Code::FailedPrecondition.number();
     starts_anew && matches!(&operation.state, OperationState::Failed(error) if !is_refused(error))
 }

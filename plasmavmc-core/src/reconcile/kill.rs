@@ -72,7 +72,7 @@ fn ordered(placed: &Placed<'_>, machine: &Machine) -> Option<KillWhy> {
         _ => false,
     };
     let mut taken = placed.operations().filter(|operation| placed.is_taken_here(operation));
-    if let Some(order) = taken.find(|operation| pulls_plug(operation.value.kind)) {
+    if let Some(order) = taken.find(|operation| operation.value.is(pulls_plug)) {
         return Some(KillWhy::Ordered(order.value.id));
     }
     let is_fresh = machine.observed == Observed::Prepared && placed.case.local.doing.is_none();

@@ -74,7 +74,10 @@ fn has_sent(machine: &Machine) -> bool {
 
 /// Lets the guest go on at its new host. Nothing is reported and no order is taken before, except a forced stop.
 fn arrive(placed: &Placed<'_>, machine: &Machine) -> Step {
-    if placed.operations().any(|operation| operation.value.kind.is_forced()) {
+    if placed
+        .operations()
+        .any(|operation| operation.value.is(OperationKind::is_forced))
+    {
         return Break(orders::write(placed));
     }
     match machine.observed {
@@ -94,7 +97,7 @@ fn arrive(placed: &Placed<'_>, machine: &Machine) -> Step {
 /// Adds the end of the operation to the first report of a guest that has arrived.
 pub(super) fn end_arrival(placed: &Placed<'_>, change: Transaction) -> Transaction {
     let mut operations = placed.operations().filter(|_| placed.case.vm.stored.is_arriving());
-    let Some(operation) = operations.find(|operation| operation.value.kind == OperationKind::Migrate) else {
+    let Some(operation) = operations.find(|operation| operation.value.action() == Some(OperationKind::Migrate)) else {
         return change;
     };
     let step = format!("it runs on {}", placed.case.here.host_name);
@@ -237,7 +240,9 @@ impl<'a> Migrating<'a> {
 
     /// Why the source must not go on with it.
     fn against(&self, placed: &Placed<'_>, machine: &Machine) -> Option<&'static str> {
-        let is_ordered = placed.operations().any(|operation| operation.value.kind.is_order());
+        let is_ordered = placed
+            .operations()
+            .any(|operation| operation.value.is(OperationKind::is_order));
         if !placed.is_wanted_here() || is_ordered || self.case.vm.stored.current_migration().is_none() {
             return Some("it or its host is being stopped");
         }

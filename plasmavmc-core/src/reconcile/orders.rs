@@ -67,7 +67,7 @@ pub(super) fn act(placed: &Placed<'_>) -> Option<HostAction> {
     if is_ended {
         return None;
     }
-    let order = match operation.value.kind {
+    let order = match operation.value.action()? {
         OperationKind::Stop { force: false } => stop(placed, operation),
         OperationKind::Restart { force: false } if conditions::has(status, conditions::RESTARTING) => {
             stop_to_restart(placed, operation)?
@@ -90,17 +90,22 @@ pub(super) fn act(placed: &Placed<'_>) -> Option<HostAction> {
 
 /// The order to handle now: a forced stop first, otherwise the oldest.
 fn next<'a>(placed: &Placed<'a>) -> Option<&'a Stored<Operation>> {
-    let orders = || placed.operations().filter(|operation| operation.value.kind.is_order());
+    let orders = || {
+        placed
+            .operations()
+            .filter(|operation| operation.value.is(OperationKind::is_order))
+    };
     let is_waiting_to_be_cancelled =
         |operation: &Operation| operation.cancel_requested && operation.state == OperationState::Pending;
     let lively = || orders().filter(|operation| !is_waiting_to_be_cancelled(&operation.value));
-    let pulls_plug = |operation: &&Stored<Operation>| operation.value.kind == OperationKind::Stop { force: true };
+    let pulls_plug =
+        |operation: &&Stored<Operation>| operation.value.action() == Some(OperationKind::Stop { force: true });
     lively().find(pulls_plug).or_else(|| lively().next())
 }
 
 /// Handles an order that no host has taken yet.
 fn begin(placed: &Placed<'_>, operation: &Stored<Operation>) -> Option<HostAction> {
-    let kind = operation.value.kind;
+    let kind = operation.value.action()?;
     if placed.now_ms() >= operation.value.deadline_ms {
         let error = Code::DeadlineExceeded.error("NOT_BEGUN", format!("the {kind} was not begun in time; try again"));
         return Some(fail(placed, operation, error));
@@ -140,7 +145,7 @@ fn begin(placed: &Placed<'_>, operation: &Stored<Operation>) -> Option<HostActio
 }
 
 fn take(placed: &Placed<'_>, operation: &Stored<Operation>) -> Option<HostAction> {
-    let kind = operation.value.kind;
+    let kind = operation.value.action()?;
     let step = match kind {
         OperationKind::Stop { force: true } | OperationKind::Restart { force: true } => "pulling the plug",
         OperationKind::Stop { .. } | OperationKind::Restart { .. } | OperationKind::Reboot => match agent(placed) {
@@ -176,7 +181,7 @@ fn take(placed: &Placed<'_>, operation: &Stored<Operation>) -> Option<HostAction
 /// Continues an order that this host has taken.
 fn go_on(placed: &Placed<'_>, operation: &Stored<Operation>) -> Option<HostAction> {
     let local = placed.case.local;
-    let (id, kind) = (operation.value.id, operation.value.kind);
+    let (id, kind) = (operation.value.id, operation.value.action()?);
     let outcome = local.outcome.as_ref().filter(|outcome| outcome.operation == id);
     if let Some(Err(error)) = outcome.map(|outcome| &outcome.result) {
         return Some(fail(placed, operation, error.clone()));
@@ -302,11 +307,11 @@ fn stop_to_restart(placed: &Placed<'_>, operation: &Stored<Operation>) -> Option
 fn finish(placed: &Placed<'_>, operation: &Stored<Operation>, step: &str) -> HostAction {
     let ended = operation.value.moved(OperationState::Done, step, placed.now_ms());
     let mut change = placed.guarded().replace_operation(operation, ended);
-    if matches!(operation.value.kind, OperationKind::Stop { .. }) {
+    if matches!(operation.value.action(), Some(OperationKind::Stop { .. })) {
         change = placed.with_power(change, PowerWanted::Off);
     }
     // A VM that a client has paused must not resume by itself.
-    let is_pause = operation.value.kind == OperationKind::Pause;
+    let is_pause = operation.value.action() == Some(OperationKind::Pause);
     let change = unmarked(placed, change, |condition| {
         conditions::is_of_order(condition) || (is_pause && condition.name.as_str() == conditions::NO_ROOM)
     });
@@ -318,7 +323,7 @@ fn fail(placed: &Placed<'_>, operation: &Stored<Operation>, error: OperationErro
     let state = OperationState::Failed(error);
     let ended = operation.value.moved(state, "failed", placed.now_ms());
     let mut change = placed.guarded().replace_operation(operation, ended);
-    let is_stop = operation.value.kind == OperationKind::Stop { force: false };
+    let is_stop = operation.value.action() == Some(OperationKind::Stop { force: false });
     if is_stop && placed.living().is_some() {
         change = placed.with_power(change, PowerWanted::On);
     }

@@ -177,8 +177,12 @@ fn left_alone(placed: &Placed<'_>, status: &VmStatus, why: &str) -> Option<HostA
 
 /// Ends the operations that wait for the VM to start.
 pub(super) fn end_starts(placed: &Placed<'_>, change: Transaction, state: OperationState, step: &str) -> Transaction {
-    let starts =
-        |operation: &&Stored<Operation>| matches!(operation.value.kind, OperationKind::Create | OperationKind::Start);
+    let starts = |operation: &&Stored<Operation>| {
+        matches!(
+            operation.value.action(),
+            Some(OperationKind::Create | OperationKind::Start)
+        )
+    };
     let starts = placed.operations().filter(starts).take(OPERATIONS_AT_ONCE);
     starts.fold(change, |change, operation| {
         let ended = operation.value.moved(state.clone(), step, placed.now_ms());

@@ -12,7 +12,7 @@ use std::num::NonZeroU16;
 
 use plasmavmc_types::{
     BackupPlan, BackupTarget, Copies, Decision, Environment, Heartbeat, HostId, HostRecord, Image, ImageDigest,
-    ImageName, Job, Migration, Network, NetworkAddress, Operation, OperationId, Placement, PoolStamps, RequestId,
+    ImageName, Migration, Network, NetworkAddress, Operation, OperationId, Placement, PoolStamps, RequestId,
     RestorePoints, Session, ShortName, TokenId, UserName, VmId, VmName, VmNumber, VmRecord, VmStatus,
 };
 
@@ -61,8 +61,10 @@ stored! {
     DroppedImage(ImageDigest) = DroppedImage, "/dropped-images/", "", in dropped_images;
     /// The disks of a deleted VM that were kept.
     KeptDisks(VmId) = KeptDisks, "/kept-disks/", "", in kept_disks;
-    Job(OperationId) = Job, "/jobs/", "", in jobs;
+    /// An operation that the engine of a host runs.
+    Job(OperationId) = Operation, "/jobs/", "", in operations;
     Request(RequestId) = Request, "/requests/", "", in requests;
+    /// A lifecycle operation, which `plan` and `reconcile` carry out.
     Operation(OperationId) = Operation, "/ops/", "", in operations;
     Decision(DecisionId) = Decision, "/decisions/", "", in decisions;
     Token(TokenId) = Token, "/tokens/", "", in tokens;
@@ -82,6 +84,13 @@ stored! {
 impl Key {
     /// The key of the cluster's settings.
     pub const CONFIG: Self = Self::Config(TheCluster);
+
+    pub fn of_operation(operation: &Operation) -> Self {
+        match operation.lifecycle() {
+            Some(_) => Self::Operation(operation.id),
+            None => Self::Job(operation.id),
+        }
+    }
 
     /// Whether any server may change single fields of the value. The other values are always written as a whole by
     /// their owner, so unknown fields of an earlier value are not kept.
@@ -159,12 +168,6 @@ impl From<Image> for Entry {
     }
 }
 
-impl From<Job> for Entry {
-    fn from(job: Job) -> Self {
-        Self::Job(job.id, job)
-    }
-}
-
 impl From<Environment> for Entry {
     fn from(environment: Environment) -> Self {
         Self::Environment(environment.name.clone(), environment)
@@ -173,7 +176,10 @@ impl From<Environment> for Entry {
 
 impl From<Operation> for Entry {
     fn from(operation: Operation) -> Self {
-        Self::Operation(operation.id, operation)
+        match Key::of_operation(&operation) {
+            Key::Job(id) => Self::Job(id, operation),
+            _ => Self::Operation(operation.id, operation),
+        }
     }
 }
 

@@ -12,19 +12,21 @@ use chainfire::kv::Kv;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
+use plasmavmc_core::operations;
 use plasmavmc_core::scope::Scope;
 use plasmavmc_core::view::{ClusterView, Heard};
-use plasmavmc_types::{HostId, Invalid, VmId, VmRef};
+use plasmavmc_types::{HostId, Invalid, OperationId, Requester, Task, VmId, VmRef};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
+use tonic::metadata::MetadataValue;
 use uuid::Uuid;
 
-use super::environments::Applying;
 use super::error::ApiError;
 use super::numbers::Numbers;
+use crate::clock::wall_ms;
 use crate::shares::{Share, Stock};
-use crate::store::{Cache, Store, Transaction};
+use crate::store::{Cache, Engine, Store, Transaction};
 
 /// How long to wait for a host that was admitted by another server a moment ago.
 const HOST_KNOWN_WITHIN: Duration = Duration::from_millis(500);
@@ -41,6 +43,8 @@ const CONSOLES: usize = 1000;
 /// count as consoles.
 const CONNECTIONS: usize = 4000;
 
+const REQUESTER_HEADER: &str = "plasmavmc-requester-bin";
+
 /// Shared by all calls. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Backend {
@@ -52,8 +56,7 @@ pub struct Backend {
     pub stop: CancellationToken,
     /// How many members of the store vote.
     pub voters: watch::Receiver<usize>,
-    /// The environments that this server works on.
-    pub applying: Applying,
+    pub engine: Engine,
     /// Held while an environment is planned, which keeps a processor busy.
     pub planning: Arc<tokio::sync::Mutex<()>>,
     /// Held while the history of the store is read, which takes megabytes.
@@ -66,6 +69,8 @@ pub struct Backend {
     client: Option<SocketAddr>,
     /// The VMs that the caller sees: all, unless [`Self::seen_by`] says otherwise.
     pub scope: Scope,
+    /// `None`: the cluster itself.
+    pub requester: Option<Requester>,
 }
 
 impl std::ops::Deref for Backend {
@@ -84,12 +89,15 @@ impl Backend {
         voters: watch::Receiver<usize>,
         stop: CancellationToken,
     ) -> Self {
+        let store = Store::new(kv, cache);
         Self {
             voters,
-            store: Store::new(kv, cache),
+            engine: Engine::new(&store, host, stop.clone()),
+            requester: None,
+            store,
             host,
             numbers: Numbers::default(),
-            applying: Applying::default(),
+
             planning: Arc::default(),
             replaying: Arc::new(Semaphore::new(REPLAYS)),
             stop,
@@ -110,6 +118,38 @@ impl Backend {
     /// The backend for the calls of somebody who sees these VMs.
     pub fn seen_by(self, scope: Scope) -> Self {
         Self { scope, ..self }
+    }
+
+    pub fn requested_by(self, requester: Option<Requester>) -> Self {
+        Self { requester, ..self }
+    }
+
+    /// Wraps a message for another server, which records the caller in the operation that it begins.
+    pub fn forwarded<T>(&self, message: T) -> tonic::Request<T> {
+        let mut request = tonic::Request::new(message);
+        let requester = serde_json::to_vec(&self.requester).unwrap_or_default();
+        request
+            .metadata_mut()
+            .insert_bin(REQUESTER_HEADER, MetadataValue::from_bytes(&requester));
+        request
+    }
+
+    /// The backend for a request that another server has forwarded.
+    pub fn of_peer<T>(&self, request: &tonic::Request<T>) -> Self {
+        let header = request.metadata().get_bin(REQUESTER_HEADER);
+        self.clone()
+            .requested_by(header.and_then(|header| serde_json::from_slice(&header.to_bytes().ok()?).ok()))
+    }
+
+    /// Returns the transaction that stores a new operation of the caller.
+    pub fn admit(
+        &self,
+        view: &ClusterView,
+        id: OperationId,
+        task: Task,
+        host: HostId,
+    ) -> Result<Transaction, ApiError> {
+        Ok(operations::admit(view, id, task, host, wall_ms())?.requested_by(self.requester.as_ref()))
     }
 
     /// Finds the VM that the caller names, if the caller sees it.

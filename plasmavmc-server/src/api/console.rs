@@ -10,23 +10,21 @@ use futures::stream::{self, BoxStream};
 use futures::{FutureExt, Stream, StreamExt};
 use plasmavmc_kvm::channel::Watched;
 use plasmavmc_proto::api::{
-    CheckGuestRequest, DescribeGuestRequest, ExecInGuestRequest, ExecInGuestResponse, GuestHealth, GuestInfo,
-    HostPackage, PackageRequest, ReadGuestFileRequest, ReadGuestFileResponse, RepairGuestRequest, RepairGuestResponse,
-    SendPackageRequest, WriteGuestFileRequest, WriteGuestFileResponse,
+    CheckGuestRequest, ConnectRequest, ConsoleInput, ConsoleOutput, CreateImageRequest, DeleteVolumeRequest,
+    DeleteVolumeResponse, DescribeGuestRequest, ExecInGuestRequest, ExecInGuestResponse, ExportVmRequest,
+    ExportVmResponse, GetVmTelemetryRequest, GuestHealth, GuestInfo, HostPackage, ImportVmRequest, ImportVmResponse,
+    ListVolumesRequest, ListVolumesResponse, Operation, PackageRequest, PullImageRequest, ReadGuestFileRequest,
+    ReadGuestFileResponse, RepairGuestRequest, RepairGuestResponse, SendPackageRequest, VmUsages,
+    WriteGuestFileRequest, WriteGuestFileResponse, agent,
 };
-use plasmavmc_proto::api::{
-    ConnectRequest, ConsoleInput, ConsoleOutput, CreateImageRequest, DeleteVolumeRequest, DeleteVolumeResponse,
-    GetVmTelemetryRequest, ListVolumesRequest, ListVolumesResponse, Operation, PullImageRequest, VmUsages, agent,
-};
-use plasmavmc_proto::api::{ExportVmRequest, ExportVmResponse, ImportVmRequest, ImportVmResponse};
 use plasmavmc_proto::node::node_client::NodeClient;
 use plasmavmc_proto::node::node_server::Node;
 use plasmavmc_proto::node::{
     AuthorityRequest, AuthorityResponse, DescribeMachineRequest, DescribeMachineResponse, FetchImageRequest,
-    FetchImageResponse, FindCopyRequest, FindCopyResponse, ListUsageRequest, ListeningRequest, ListeningResponse,
-    Memory, OpenReplicaRequest, OpenReplicaResponse,
+    FetchImageResponse, FindCopyRequest, FindCopyResponse, LayerPiece, LayersRequest, ListLayersResponse,
+    ListUsageRequest, ListeningRequest, ListeningResponse, Memory, OpenReplicaRequest, OpenReplicaResponse,
+    SealReplicaRequest, SealReplicaResponse,
 };
-use plasmavmc_proto::node::{LayerPiece, LayersRequest, ListLayersResponse, SealReplicaRequest, SealReplicaResponse};
 use plasmavmc_types::{Address, CopiesEpoch, HostId, PowerWanted, VmId};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -37,8 +35,7 @@ use super::backend::Backend;
 use super::error::ApiError;
 use super::points::{self, transfer};
 use super::{Member, authority, connect, guest, images, telemetry, upgrade, volumes};
-use crate::host_agent::migration;
-use crate::host_agent::{Attached, ConsoleError, Keyboard};
+use crate::host_agent::{Attached, ConsoleError, Keyboard, migration};
 use crate::peers::ask;
 use crate::shares::Share;
 use crate::task;
@@ -425,7 +422,7 @@ impl Node for NodeService {
         request: Request<Streaming<ImportVmRequest>>,
     ) -> Result<Response<Self::ImportVmStream>, Status> {
         Ok(Response::new(
-            transfer::import_here(&self.place, request.into_inner()).await?,
+            transfer::import_here(&self.place, &self.place.backend.of_peer(&request), request.into_inner()).await?,
         ))
     }
 
@@ -433,7 +430,7 @@ impl Node for NodeService {
 
     async fn export_vm(&self, request: Request<ExportVmRequest>) -> Result<Response<Self::ExportVmStream>, Status> {
         Ok(Response::new(
-            transfer::export_here(&self.place, request.get_ref()).await?,
+            transfer::export_here(&self.place, &self.place.backend.of_peer(&request), request.get_ref()).await?,
         ))
     }
 
@@ -474,12 +471,19 @@ impl Node for NodeService {
     }
 
     async fn pull_image(&self, request: Request<PullImageRequest>) -> Result<Response<Operation>, Status> {
-        Ok(Response::new(images::pull(&self.place, request.into_inner()).await?))
+        Ok(Response::new(
+            images::pull(&self.place, &self.place.backend.of_peer(&request), request.into_inner()).await?,
+        ))
     }
 
     async fn create_image(&self, request: Request<CreateImageRequest>) -> Result<Response<Operation>, Status> {
         Ok(Response::new(
-            images::create::here(&self.place, &request.into_inner()).await?,
+            images::create::here(
+                &self.place,
+                &self.place.backend.of_peer(&request),
+                &request.into_inner(),
+            )
+            .await?,
         ))
     }
 

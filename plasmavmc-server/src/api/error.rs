@@ -72,7 +72,9 @@ pub enum ApiError {
     StaleGeneration { asked: u64, now: u64 },
     #[error("{}", .0.message)]
     Rejected(Rejection),
-    #[error("{}: {}", sentence_of(.0), error_of(.0).map_or("it was cancelled", |error| &error.message))]
+    #[error(transparent)]
+    Failed(#[from] OperationError),
+    #[error("{}: {}", .0.title(), error_of(.0).map_or("it was cancelled", |error| &error.message))]
     OperationEnded(Box<Operation>),
     #[error("operation {operation} goes on ({step}); 'plasmavmc op wait {operation}' waits for its end")]
     StillUnderWay { operation: OperationId, step: String },
@@ -379,11 +381,6 @@ fn but_for(silent: &[String]) -> String {
     }
 }
 
-fn sentence_of(operation: &Operation) -> String {
-    let Operation { kind, vm_name, .. } = operation;
-    format!("{kind} of VM {vm_name}")
-}
-
 fn error_of(operation: &Operation) -> Option<&OperationError> {
     match &operation.state {
         OperationState::Failed(error) => Some(error),
@@ -434,6 +431,7 @@ impl ApiError {
                 Some(error) => (code_of(error.code), &error.reason),
                 None => (Code::Aborted, "OPERATION_CANCELLED"),
             },
+            ApiError::Failed(error) => (code_of(error.code), &error.reason),
             ApiError::StillUnderWay { .. } => (Code::DeadlineExceeded, "STILL_UNDER_WAY"),
             ApiError::Contended { .. } => (Code::Aborted, "CONTENDED"),
             ApiError::Kv(error) => kv_row(error),
@@ -484,16 +482,6 @@ impl ApiError {
         }
     }
 
-    /// The same as the end of a job.
-    pub fn of_operation(&self) -> plasmavmc_types::OperationError {
-        let (code, reason) = self.row();
-        plasmavmc_types::OperationError {
-            code: code as u32,
-            reason: reason.to_owned(),
-            message: self.to_string(),
-        }
-    }
-
     /// Details for programs: ids, and what would have been valid.
     fn facts(&self) -> Vec<(String, String)> {
         let fact = |key: &str, value: &dyn ToString| (key.to_owned(), value.to_string());
@@ -506,7 +494,8 @@ impl ApiError {
                 .map(|operation| fact("operation", operation))
                 .collect(),
             ApiError::OperationEnded(operation) => {
-                vec![fact("operation", &operation.id), fact("vm", &operation.vm)]
+                let vm = operation.vm().map(|vm| fact("vm", &vm));
+                [fact("operation", &operation.id)].into_iter().chain(vm).collect()
             }
             ApiError::StillUnderWay { operation, .. }
             | ApiError::Environment(EnvironmentError::UnderWay { operation, .. }) => vec![fact("operation", operation)],
@@ -647,6 +636,17 @@ impl From<StoreError> for ApiError {
             StoreError::Behind(waited) => ApiError::Behind(waited),
             StoreError::Stopping => ApiError::Stopping,
             StoreError::Write(error) => error.into(),
+        }
+    }
+}
+
+impl From<ApiError> for OperationError {
+    fn from(error: ApiError) -> Self {
+        let (code, reason) = error.row();
+        Self {
+            code: code as u32,
+            reason: reason.to_owned(),
+            message: one_line(&error.to_string(), MESSAGE_BYTES),
         }
     }
 }

@@ -204,7 +204,11 @@ fn name_of(view: &ClusterView, change: &Change, vm: Option<VmId>) -> String {
     };
     match change.after.as_ref().or(change.before.as_ref()) {
         Some(Entry::VmRecord(_, record)) => record.spec().name.to_string(),
-        Some(Entry::Operation(_, operation)) => operation.vm_name.to_string(),
+        Some(Entry::Operation(_, operation)) => operation
+            .task
+            .vm()
+            .map(|(_, name)| name.to_string())
+            .unwrap_or_default(),
         _ => view
             .vms
             .get(&vm)
@@ -218,8 +222,7 @@ fn name_of(view: &ClusterView, change: &Change, vm: Option<VmId>) -> String {
 fn at_ms(change: &Change) -> Option<u64> {
     let written = match (&change.before, &change.after) {
         (None, Some(Entry::VmRecord(_, record))) => record.created_at_ms(),
-        (_, Some(Entry::Operation(_, operation))) => operation.updated_at_ms,
-        (_, Some(Entry::Job(_, job))) => job.updated_at_ms,
+        (_, Some(Entry::Operation(_, operation) | Entry::Job(_, operation))) => operation.updated_at_ms,
         (_, Some(Entry::Decision(_, decision))) => decision.at_ms,
         (_, Some(Entry::Audit(_, record))) => record.at_ms,
         // With the same state, `since_ms` is older than this change: another field has changed.

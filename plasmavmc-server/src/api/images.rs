@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use plasmavmc_core::scope::Scope;
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::volumes::drop_image;
 use plasmavmc_proto::api::image_service_server::ImageService;
 use plasmavmc_proto::api::{
     self, CreateImageRequest, DeleteImageRequest, DeleteImageResponse, ImageFormat, ImportImageRequest, ImportedFile,
@@ -13,14 +14,17 @@ use plasmavmc_proto::api::{
 };
 use plasmavmc_storage::fetch::Checksum;
 use plasmavmc_storage::import::SourceFormat;
-use plasmavmc_types::{Address, Checks, DiskLocation, Image, ImageName, Invalid, Job, PoolName, Role, Task, UserName};
+use plasmavmc_types::{
+    Address, Checks, DiskLocation, Image, ImageName, Invalid, Operation, PoolName, Role, Task, UserName,
+};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::backend::Backend;
 use super::caller::Caller;
 use super::error::ApiError;
-use super::{Api, Member, show};
-use crate::host_agent::images::{Download, Images, Pull, PullError, Source, drop_image};
+use super::{Api, Member, operations};
+use crate::clock::wall_ms;
+use crate::host_agent::images::{Download, Images, Pull, PullError, Source};
 use crate::peers::ask;
 use crate::store::{Key, Transaction};
 
@@ -120,51 +124,60 @@ fn format_of(number: i32) -> Result<SourceFormat, ApiError> {
 }
 
 /// Pulls an image on this host, or on one that has the pool.
-pub(super) async fn pull(place: &Member, request: PullImageRequest) -> Result<api::Operation, ApiError> {
+pub(super) async fn pull(
+    place: &Member,
+    backend: &Backend,
+    request: PullImageRequest,
+) -> Result<api::Operation, ApiError> {
     place.backend.catch_up().await?;
     let wanted = Wanted::read(&request.name, &request.pool, &request.user, &request.sha256)?;
-    if let Some(operation) = under_way(&place.backend, &wanted.image)? {
-        return Ok(operation);
+    if let Some(other) = backend.cache.read(|view| in_progress(view, &wanted.image).cloned())
+        && matches!(other.task, Task::PullImage { .. })
+    {
+        return operations::shown(backend, other.id);
     }
     match place.images.as_ref().filter(|images| images.has_pool(&wanted.pool)) {
-        Some(images) => pull_here(&place.backend, images, wanted, &request).await,
-        None => pull_elsewhere(place, &wanted.pool, request).await,
-    }
-}
-
-/// The job that gets or makes an image of this name, if there is one.
-fn running(backend: &Backend, image: &ImageName) -> Option<Job> {
-    backend.cache.read(|view| {
-        let mut jobs = view.jobs.values().map(|job| &job.value);
-        let running = jobs.find(|job| job.task.image() == Some(image) && !job.is_ended());
-        running.cloned()
-    })
-}
-
-/// The pull of this image that has begun already. Whoever makes an image of this name from a disk makes another one.
-fn under_way(backend: &Backend, image: &ImageName) -> Result<Option<api::Operation>, ApiError> {
-    match running(backend, image) {
-        Some(job) if matches!(job.task, Task::PullImage { .. }) => Ok(Some(shown_job(backend, &job))),
-        Some(_) => Err(PullError::UnderWay(image.clone()).into()),
-        None => Ok(None),
-    }
-}
-
-async fn pull_here(
-    backend: &Backend,
-    images: &Images,
-    wanted: Wanted,
-    request: &PullImageRequest,
-) -> Result<api::Operation, ApiError> {
-    let pull = pull_of(backend, images, wanted, request)?;
-    match images.begin(pull).await {
-        // Another call has begun it just now.
-        Err(PullError::UnderWay(image)) => {
-            let operation = under_way(backend, &image)?;
-            operation.ok_or_else(|| PullError::UnderWay(image).into())
+        Some(images) => {
+            let pull = pull_of(backend, images, wanted, &request)?;
+            begin(backend, images, pull).await
         }
-        begun => Ok(shown_job(backend, &begun?)),
+        None => pull_elsewhere(place, &wanted.pool, backend.forwarded(request)).await,
     }
+}
+
+/// The operation that pulls or creates an image of this name now.
+fn in_progress<'a>(view: &'a ClusterView, image: &ImageName) -> Option<&'a Operation> {
+    view.unfinished_operations()
+        .find(|operation| operation.task.image() == Some(image))
+}
+
+/// Begins a pull on this host. A repeated request joins the pull that is in progress.
+async fn begin(backend: &Backend, images: &Images, pull: Pull) -> Result<api::Operation, ApiError> {
+    let mut joined = None;
+    let begun = backend.engine.begin(|view, id| {
+        if let Some(other) = in_progress(view, &pull.image) {
+            joined = (other.task == pull.task() && !matches!(pull.source, Source::Sent { .. })).then_some(other.id);
+            return Err(PullError::UnderWay(pull.image.clone()).into());
+        }
+        let write = backend.admit(view, id, pull.task(), backend.host)?;
+        match &pull.source {
+            Source::Disk { original, .. } if view.revision_of(&Key::VmRecord(original.vm)) != original.revision => {
+                Err(ApiError::Contended { tries: 1 })
+            }
+            // The VM is still off.
+            Source::Disk { original, .. } => Ok(write.expect(Key::VmRecord(original.vm), original.revision)),
+            _ => Ok(write),
+        }
+    });
+    let id = match begun.await {
+        Ok(running) => {
+            let id = running.id;
+            backend.engine.spawn(images.clone().run(running, pull));
+            id
+        }
+        Err(error) => joined.ok_or(error)?,
+    };
+    operations::shown(backend, id)
 }
 
 /// What pulling an image will bring, as far as it is known before.
@@ -328,14 +341,10 @@ fn refuse_taken(
     }
 }
 
-fn shown_job(backend: &Backend, job: &Job) -> api::Operation {
-    backend.cache.read(|view| show::job(view, job))
-}
-
 async fn pull_elsewhere(
     place: &Member,
     pool: &PoolName,
-    request: PullImageRequest,
+    request: Request<PullImageRequest>,
 ) -> Result<api::Operation, ApiError> {
     let (host, address) = host_with(&place.backend, pool)?;
     let asked = ask(&place.tls.connects, &address, PEER_WITHIN, |mut server| async move {
@@ -364,6 +373,7 @@ fn host_with(backend: &Backend, pool: &PoolName) -> Result<(String, Address), Ap
 /// Receives the file of an image, and imports it.
 async fn import(
     place: &Member,
+    backend: &Backend,
     mut sent: Streaming<ImportImageRequest>,
     role: Role,
 ) -> Result<api::Operation, ApiError> {
@@ -388,7 +398,7 @@ async fn import(
     };
     refuse_taken(&place.backend, images, &wanted.image, &file.source, file.replace)?;
     let format = format_of(file.format)?;
-    if running(&place.backend, &wanted.image).is_some() {
+    if backend.cache.read(|view| in_progress(view, &wanted.image).is_some()) {
         return Err(PullError::UnderWay(wanted.image).into());
     }
     let mut upload = images.receive(&wanted.pool, file.file_bytes, wanted.sha256).await?;
@@ -407,7 +417,7 @@ async fn import(
         image: wanted.image,
         pool: wanted.pool,
     };
-    Ok(shown_job(&place.backend, &images.begin(pull).await?))
+    begin(backend, images, pull).await
 }
 
 async fn next(sent: &mut Streaming<ImportImageRequest>) -> Result<Option<ImportImageRequest>, ApiError> {
@@ -424,7 +434,7 @@ pub(super) async fn delete(backend: &Backend, name: &str) -> Result<(), ApiError
             let known = view.images.get(&image).ok_or_else(unknown)?;
             let key = Key::Image(image.clone());
             let write = Transaction::new().expect(key.clone(), known.revision).delete(key);
-            Ok(Some(drop_image(view, write, &known.value)))
+            Ok(Some(drop_image(view, write, &known.value, wall_ms())))
         })
         .await
 }
@@ -454,8 +464,9 @@ impl ImageService for Api {
     async fn pull_image(&self, request: Request<PullImageRequest>) -> Result<Response<api::Operation>, Status> {
         let role = Caller::of(&request).role;
         refuse_url(role, &request.get_ref().url)?;
+        let backend = self.backend(&request)?;
         let request = with_right_to_replace(role, request.into_inner());
-        Ok(Response::new(pull(&*self.place()?, request).await?))
+        Ok(Response::new(pull(&*self.place()?, &backend, request).await?))
     }
 
     async fn import_image(
@@ -464,7 +475,7 @@ impl ImageService for Api {
     ) -> Result<Response<api::Operation>, Status> {
         let role = Caller::of(&request).role;
         Ok(Response::new(
-            import(&*self.place()?, request.into_inner(), role).await?,
+            import(&*self.place()?, &self.backend(&request)?, request.into_inner(), role).await?,
         ))
     }
 
@@ -480,7 +491,7 @@ impl ImageService for Api {
             .cache
             .read(|view| backend.find_vm(view, &request.vm))?
             .to_string();
-        let created = create::anywhere(&place, request).await?;
+        let created = create::anywhere(&place, &backend, request).await?;
         Ok(Response::new(created))
     }
 

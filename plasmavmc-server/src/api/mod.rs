@@ -50,6 +50,7 @@ mod users;
 pub(crate) mod vms;
 mod volumes;
 
+use plasmavmc_types::Requester;
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -113,7 +114,6 @@ pub struct MemberParts {
     pub keepers: Option<crate::host_agent::Keepers>,
     /// `None` on a witness.
     pub disks: Option<crate::host_agent::disks::Disks>,
-    pub jobs: points::OpenJobs,
     pub packages: crate::package::Packages,
     pub commits: Arc<CommitLatency>,
     /// The keys of the cluster.
@@ -205,7 +205,12 @@ impl Api {
     /// What this request works with. It finds only the VMs that the caller sees.
     fn backend<T>(&self, request: &Request<T>) -> Result<Backend, ApiError> {
         let backend = self.place()?.backend.clone();
-        Ok(backend.seen_by(caller::scope_of(request)))
+        let identity = request.extensions().get::<caller::Identity>();
+        let requester = identity.map(|identity| Requester {
+            name: identity.who.clone(),
+            role: identity.role,
+        });
+        Ok(backend.seen_by(caller::scope_of(request)).requested_by(requester))
     }
 }
 

@@ -4,14 +4,13 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use plasmavmc_core::cancel;
-use plasmavmc_core::scope::Scope;
-use plasmavmc_core::view::{ClusterView, Stored};
+use plasmavmc_core::operations::cancel;
+use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::operation_service_server::OperationService;
 use plasmavmc_proto::api::{
     self, CancelOperationRequest, GetOperationRequest, ListOperationsRequest, ListOperationsResponse,
 };
-use plasmavmc_types::{Job, Operation, OperationId, Task};
+use plasmavmc_types::{Operation, OperationId, Role};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -21,9 +20,7 @@ use super::backend::Backend;
 use super::error::ApiError;
 use super::{Api, show};
 use crate::clock::wall_ms;
-use crate::failpoint;
-use crate::store::{Key, Transaction};
-use crate::task;
+use crate::{failpoint, task};
 
 const PAGE: u32 = 500;
 /// How many changes of one operation a slow client may lag behind.
@@ -42,7 +39,7 @@ fn parse(text: &str) -> Result<OperationId, ApiError> {
 pub(super) async fn get(backend: &Backend, id: &str) -> Result<api::Operation, ApiError> {
     let id = parse(id)?;
     backend.catch_up().await?;
-    find(backend, id).map(|(_, operation)| operation)
+    shown(backend, id)
 }
 
 pub(super) async fn list(
@@ -61,35 +58,38 @@ pub fn known(backend: &Backend, request: &ListOperationsRequest) -> Result<ListO
     };
     let before = match request.page_token.as_str() {
         "" => None,
-        token => Some(member_of(token)?),
+        token => Some(parse_page_token(token)?),
     };
     backend.cache.read(|view| {
         let vm = match request.vm.as_str() {
             "" => None,
             vm => Some(backend.find_vm(view, vm)?),
         };
-        let is_wanted = |operation: &Listed| {
-            (request.include_ended || !operation.is_ended()) && before.is_none_or(|before| operation.place() < before)
+        let is_wanted = |operation: &&Operation| {
+            (request.include_ended || !operation.is_ended())
+                && before.is_none_or(|before| position(operation) < before)
+                && (vm.is_none() || operation.vm() == vm)
+                && backend.scope.lists(view, operation)
         };
-        let about_vms = view.operations.values().map(|stored| &stored.value);
-        let about_vms = about_vms.filter(|operation| backend.scope.sees(view, operation.vm));
-        let about_vms = about_vms.filter(|operation| vm.is_none_or(|vm| operation.vm == vm));
-        let is_listed = |job: &&Job| match &job.task {
-            Task::Disks { vm: of, .. } if backend.scope.sees(view, *of) => vm.is_none_or(|vm| vm == *of),
-            // Nothing says whose job it is. Whoever began one knows its id.
-            _ => vm.is_none() && !backend.scope.is_limited(),
-        };
-        let jobs = view.jobs.values().map(|stored| &stored.value).filter(is_listed);
-        let all = about_vms.map(Listed::OfVm).chain(jobs.map(Listed::Job));
-        let mut operations: Vec<Listed> = all.filter(is_wanted).collect();
-        operations.sort_by_key(|operation| std::cmp::Reverse(operation.place()));
+        let mut operations: Vec<&Operation> = view
+            .operations
+            .values()
+            .map(|stored| &stored.value)
+            .filter(is_wanted)
+            .collect();
+        operations.sort_by_key(|operation| std::cmp::Reverse(position(operation)));
         let size = usize::try_from(size).unwrap_or(usize::MAX);
         let next_page_token = match operations.len() > size {
-            true => operations.get(size - 1).map(Listed::token).unwrap_or_default(),
+            true => operations
+                .get(size - 1)
+                .map(|last| format!("{}.{}", last.created_at_ms, last.id))
+                .unwrap_or_default(),
             false => String::new(),
         };
         operations.truncate(size);
-        let operations = operations.into_iter().map(|operation| operation.shown(view));
+        let operations = operations
+            .into_iter()
+            .map(|operation| for_caller(backend, view, operation));
         Ok(ListOperationsResponse {
             operations: operations.collect(),
             next_page_token,
@@ -97,43 +97,27 @@ pub fn known(backend: &Backend, request: &ListOperationsRequest) -> Result<ListO
     })
 }
 
-/// What clients see as an operation.
-#[derive(Clone, Copy)]
-enum Listed<'a> {
-    OfVm(&'a Operation),
-    Job(&'a Job),
+/// Pages are sorted by this, newest first.
+fn position(operation: &Operation) -> (u64, OperationId) {
+    (operation.created_at_ms, operation.id)
 }
 
-impl Listed<'_> {
-    /// The order of pages: newest first, then by id for the same time.
-    fn place(&self) -> (u64, OperationId) {
-        match self {
-            Self::OfVm(operation) => (operation.created_at_ms, operation.id),
-            Self::Job(job) => (job.created_at_ms, job.id),
-        }
-    }
-
-    fn is_ended(&self) -> bool {
-        match self {
-            Self::OfVm(operation) => operation.is_ended(),
-            Self::Job(job) => job.is_ended(),
-        }
-    }
-
-    fn token(&self) -> String {
-        let (created_at_ms, id) = self.place();
-        format!("{created_at_ms}.{id}")
-    }
-
-    fn shown(&self, view: &ClusterView) -> api::Operation {
-        match self {
-            Self::OfVm(operation) => show::operation(view, operation),
-            Self::Job(job) => show::job(view, job),
-        }
+/// As in the audit log, only admins learn what others have asked for.
+fn for_caller(backend: &Backend, view: &ClusterView, operation: &Operation) -> api::Operation {
+    let requesters = operation.requester.as_ref().zip(backend.requester.as_ref());
+    let requesters = requesters.filter(|(by, caller)| caller.role == Role::Admin || by == caller);
+    api::Operation {
+        requested_by: requesters.map(|(by, _)| by.name.clone()).unwrap_or_default(),
+        ..show::operation(view, operation)
     }
 }
 
-fn member_of(token: &str) -> Result<(u64, OperationId), ApiError> {
+/// An operation as this server knows it now.
+pub fn shown(backend: &Backend, id: OperationId) -> Result<api::Operation, ApiError> {
+    find(backend, id).map(|(_, operation)| operation)
+}
+
+fn parse_page_token(token: &str) -> Result<(u64, OperationId), ApiError> {
     let parsed = token
         .split_once('.')
         .and_then(|(at, id)| Some((at.parse().ok()?, id.parse().ok()?)));
@@ -146,44 +130,32 @@ fn member_of(token: &str) -> Result<(u64, OperationId), ApiError> {
 pub(super) async fn cancel(backend: &Backend, id: &str) -> Result<api::Operation, ApiError> {
     let id = parse(id)?;
     let cancels = backend.change(|view| {
-        if let Some(job) = view.jobs.get(&id) {
-            return Ok(cancel_job(job));
-        }
         let operation = view.operations.get(&id);
-        let operation = operation.filter(|operation| backend.scope.sees_or_saw(view, operation.value.vm));
+        let operation = operation.filter(|operation| backend.scope.follows(view, &operation.value));
         let operation = operation.ok_or_else(|| ApiError::OperationNotFound(id.to_string()))?;
         if operation.value.is_ended() || operation.value.cancel_requested {
             return Ok(None);
         }
-        let vm = view.vms.get(&operation.value.vm);
+        if operation.value.vm().is_none() && !backend.scope.lists(view, &operation.value) {
+            return Err(ApiError::NeedsFullView("cancel the operations of others"));
+        }
+        let vm = operation.value.vm().and_then(|vm| view.vms.get(&vm));
         Ok(Some(cancel::cancel(operation, vm, wall_ms())?))
     });
     failpoint::CANCEL.around(cancels).await?;
     ended_soon(backend, id).await
 }
 
-/// Asks the host that runs a job to end it.
-fn cancel_job(job: &Stored<Job>) -> Option<Transaction> {
-    if job.value.is_ended() || job.value.cancel_requested {
-        return None;
-    }
-    let next = Job {
-        cancel_requested: true,
-        ..job.value.clone()
-    };
-    Some(Transaction::new().expect(Key::Job(next.id), job.revision).put(next))
-}
-
 /// The controller ends the operation at once, and reports what happened to the VM. Without a controller, the operation
 /// is returned as it is.
 async fn ended_soon(backend: &Backend, id: OperationId) -> Result<api::Operation, ApiError> {
-    let ended = backend.wait_for(|view| match newer(&backend.scope, view, id, 0) {
+    let ended = backend.wait_for(|view| match newer(backend, view, id, 0) {
         Some(Some((_, operation))) if operation.state() < api::operation::State::Done => None,
         _ => Some(()),
     });
     // An operation that takes longer is returned as it is.
     let _ = timeout(ENDS_WITHIN, ended).await;
-    find(backend, id).map(|(_, operation)| operation)
+    shown(backend, id)
 }
 
 type Outcome = Result<api::Operation, Status>;
@@ -205,26 +177,23 @@ pub(super) async fn watch(backend: Backend, id: &str) -> Result<mpsc::Receiver<O
 }
 
 fn find(backend: &Backend, id: OperationId) -> Result<(u64, api::Operation), ApiError> {
-    let found = backend.cache.read(|view| newer(&backend.scope, view, id, 0));
+    let found = backend.cache.read(|view| newer(backend, view, id, 0));
     found
         .unwrap_or(None)
         .ok_or_else(|| ApiError::OperationNotFound(id.to_string()))
 }
 
 /// The operation if it changed after a revision; the inner `None` means that it is gone.
-fn newer(scope: &Scope, view: &ClusterView, id: OperationId, after: u64) -> Option<Option<(u64, api::Operation)>> {
-    let of_vm = view.operations.get(&id);
-    let of_vm = of_vm.filter(|stored| scope.sees_or_saw(view, stored.value.vm));
-    let found = of_vm.map(|stored| (stored.revision, Listed::OfVm(&stored.value)));
-    let found = found.or_else(|| {
-        view.jobs
-            .get(&id)
-            .map(|stored| (stored.revision, Listed::Job(&stored.value)))
-    });
-    match found {
+fn newer(backend: &Backend, view: &ClusterView, id: OperationId, after: u64) -> Option<Option<(u64, api::Operation)>> {
+    match view
+        .operations
+        .get(&id)
+        .filter(|stored| backend.scope.follows(view, &stored.value))
+    {
         None => Some(None),
-        Some((revision, operation)) if revision > after => Some(Some((revision, operation.shown(view)))),
-        Some(_) => None,
+        Some(stored) => {
+            (stored.revision > after).then(|| Some((stored.revision, for_caller(backend, view, &stored.value))))
+        }
     }
 }
 
@@ -235,7 +204,7 @@ async fn follow(backend: &Backend, id: OperationId, first: (u64, api::Operation)
         if sender.send(Ok(operation)).await.is_err() || has_ended {
             return;
         }
-        let error = match backend.wait_for(|view| newer(&backend.scope, view, id, revision)).await {
+        let error = match backend.wait_for(|view| newer(backend, view, id, revision)).await {
             Ok(Some(next)) => {
                 (revision, operation) = next;
                 continue;

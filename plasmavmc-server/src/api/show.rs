@@ -9,7 +9,7 @@ use plasmavmc_core::view::{ClusterView, Heard, HostView, Stored, VmView};
 use plasmavmc_core::visible::{self, HostState};
 use plasmavmc_proto::api;
 use plasmavmc_types::{
-    AgentHealth, Decision, HostFacts, HostId, HostMode, HostName, Job, Network, NicNetwork, Operation, OperationId,
+    AgentHealth, Decision, HostFacts, HostId, HostMode, HostName, Network, NicNetwork, Operation, OperationId,
     OperationState, OperationStep, PoolName, PowerWanted, Task, VmId, VmRecord, VmState, VmStatus,
 };
 
@@ -28,7 +28,8 @@ impl<'a> Showing<'a> {
         let mut operations: BTreeMap<VmId, &Operation> = BTreeMap::new();
         for operation in view.operations.values().map(|stored| &stored.value) {
             let rank = |operation: &Operation| (!operation.is_ended(), operation.created_at_ms, operation.id);
-            let latest = operations.entry(operation.vm).or_insert(operation);
+            let Some((vm, _)) = operation.lifecycle() else { continue };
+            let latest = operations.entry(vm).or_insert(operation);
             if rank(operation) > rank(latest) {
                 *latest = operation;
             }
@@ -165,9 +166,11 @@ fn progress_of(state: &OperationState) -> (api::operation::State, Option<api::Op
 }
 
 /// A job, as the operation that clients follow.
-pub fn job(view: &ClusterView, job: &Job) -> api::Operation {
-    let (state, error) = progress_of(&job.state);
-    let parameters = match &job.task {
+pub fn operation(view: &ClusterView, operation: &Operation) -> api::Operation {
+    let (state, error) = progress_of(&operation.state);
+    let parameters = match &operation.task {
+        Task::Lifecycle { kind, .. } if kind.is_forced() => vec![("force", "true".to_owned())],
+        Task::Lifecycle { .. } => Vec::new(),
         Task::PullImage { source, pool, .. } | Task::CreateImage { source, pool, .. } => {
             vec![("source", source.clone()), ("pool", pool.to_string())]
         }
@@ -179,54 +182,32 @@ pub fn job(view: &ClusterView, job: &Job) -> api::Operation {
             .collect(),
         Task::Repository { target, .. } => vec![("target", target.to_string())],
     };
-    let (vm_id, vm_name) = match &job.task {
-        Task::Disks { vm, name, .. } => (vm.to_string(), name.to_string()),
-        _ => Default::default(),
-    };
+    let (vm_id, vm_name) = operation
+        .task
+        .vm()
+        .map(|(vm, name)| (vm.to_string(), name.to_string()))
+        .unwrap_or_default();
     let parameters = parameters.into_iter().map(|(name, value)| (name.to_owned(), value));
     api::Operation {
-        id: job.id.to_string(),
-        kind: job.task.word().to_owned(),
+        id: operation.id.to_string(),
+        kind: operation.task.word().to_owned(),
         vm_id,
         vm_name,
-        image: job.task.image().map(ToString::to_string).unwrap_or_default(),
+        image: operation.task.image().map(ToString::to_string).unwrap_or_default(),
         parameters: parameters.collect(),
-        progress: Some(api::Progress {
-            done_bytes: job.progress.done_bytes,
-            total_bytes: job.progress.total_bytes,
+        progress: operation.lifecycle().is_none().then_some(api::Progress {
+            done_bytes: operation.progress.done_bytes,
+            total_bytes: operation.progress.total_bytes,
         }),
-        state: state.into(),
-        step: job.step.clone(),
-        error,
-        created_at_ms: job.created_at_ms,
-        updated_at_ms: job.updated_at_ms,
-        host: view.host_name(job.host),
-        cancel_requested: job.cancel_requested,
-        ..Default::default()
-    }
-}
-
-pub fn operation(view: &ClusterView, operation: &Operation) -> api::Operation {
-    let (state, error) = progress_of(&operation.state);
-    let force = ("force".to_owned(), "true".to_owned());
-    api::Operation {
-        id: operation.id.to_string(),
-        kind: operation.kind.word().to_owned(),
-        vm_id: operation.vm.to_string(),
-        vm_name: operation.vm_name.to_string(),
         state: state.into(),
         step: operation.step.clone(),
         error,
-        parameters: operation.kind.is_forced().then_some(force).into_iter().collect(),
         created_at_ms: operation.created_at_ms,
         updated_at_ms: operation.updated_at_ms,
         deadline_ms: operation.deadline_ms,
-        host: operation
-            .runner
-            .map(|(host, _)| view.host_name(host))
-            .unwrap_or_default(),
-        cancel_requested: operation.cancel_requested,
         steps: operation.steps.iter().map(step).collect(),
+        host: operation.host().map(|host| view.host_name(host)).unwrap_or_default(),
+        cancel_requested: operation.cancel_requested,
         ..Default::default()
     }
 }
@@ -240,8 +221,7 @@ fn step(step: &OperationStep) -> api::OperationStep {
 
 /// The operation by its id, if it is still kept.
 pub fn operation_by_id(view: &ClusterView, id: OperationId) -> Option<api::Operation> {
-    let about_vm = view.operations.get(&id).map(|stored| operation(view, &stored.value));
-    about_vm.or_else(|| view.jobs.get(&id).map(|stored| job(view, &stored.value)))
+    view.operations.get(&id).map(|stored| operation(view, &stored.value))
 }
 
 pub fn decision(decision: &Stored<Decision>) -> api::Decision {

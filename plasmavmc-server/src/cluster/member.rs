@@ -38,7 +38,7 @@ use super::presence::Presence;
 use super::reach::Peers;
 use super::{leadership, rotate};
 use crate::alerts::Alerter;
-use crate::api::{ApiError, Backend, Member, MemberParts, NodeService, environments, exposed, points};
+use crate::api::{ApiError, Backend, Member, MemberParts, NodeService, exposed, points};
 use crate::config::{Config, PoolKind};
 use crate::control::{Controller, Others};
 use crate::host_agent::{AgentConfig, AgentParts, CapacityRule, HostAgent, Pool};
@@ -199,7 +199,6 @@ impl Starter {
             joined.voters.clone(),
             self.streams.clone(),
         );
-        environments::keep_tidy(&backend);
         let Presence { keys, tls, clients, .. } = joined.presence;
         let (members, accepted) = watch::channel(Some(Arc::clone(&tls.members)));
         let place = Arc::new(Member::from(MemberParts {
@@ -212,7 +211,6 @@ impl Starter {
             consoles: agent.as_ref().map(HostAgent::consoles).unwrap_or_default(),
             installer: agent.as_ref().map(HostAgent::installer).unwrap_or_default(),
             disks: agent.as_ref().map(HostAgent::disks),
-            jobs: Default::default(),
             packages: self.packages(),
             commits: joined.commits,
             keys,
@@ -229,7 +227,7 @@ impl Starter {
         task::spawn(stop_controller.clone().run_until_cancelled_owned(alerter.run()));
         let exposing = agent.as_ref().map(|agent| {
             let listen = self.config.server.listen.clone();
-            task::spawn(points::keep_working(Arc::clone(&place)));
+            run_operations(&place);
             exposed::keep_open(Arc::clone(&place), listen, agent.port_warnings())
         });
         let (routes, accepts) = (cluster_port(&place), Accepts::Tls(accepted));
@@ -323,7 +321,7 @@ impl Running {
             let _ = self.rekeying.await;
         })
         .await;
-        part_ends("the work on environments", self.place.backend.applying.ended()).await;
+        part_ends("the operations", self.place.backend.engine.stopped()).await;
         part_ends("the controller", self.controller.ended()).await;
         if let Some(agent) = self.agent {
             part_ends("the agent", agent.stop()).await;
@@ -337,6 +335,15 @@ impl Running {
         })
         .await;
     }
+}
+
+fn run_operations(place: &Arc<Member>) {
+    let engine = &place.backend.engine;
+    let place = Arc::clone(place);
+    engine.spawn(points::schedule(Arc::clone(&place)));
+    engine.serve(move |running, operation| {
+        task::boxed(points::run(points::DiskJob::new(&place, running), operation.task))
+    });
 }
 
 /// What other servers of the cluster call.

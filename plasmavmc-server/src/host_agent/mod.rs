@@ -213,7 +213,7 @@ impl HostAgent {
         let unfinished = stop.clone().drop_guard();
         let instance = Instance::load(&parts.config.instance, instance::boot_id()?, Hardware::own())?;
         let (rights, rights_seen) = watch::channel(Rights::default());
-        let (provisioner, networking) = open_provisioner(&parts, &instance, &rights_seen, &stop).await?;
+        let (provisioner, networking) = open_provisioner(&parts, &instance, &stop).await?;
         let keepers = start_keepers(&parts, &provisioner, &rights_seen, &stop);
         let (disks, consoles) = start_disks(&parts, &provisioner, &stop);
         let AgentParts { host, kv, cache, .. } = parts;
@@ -370,7 +370,6 @@ fn start_keepers(
 async fn open_provisioner(
     parts: &AgentParts,
     instance: &Instance,
-    rights: &watch::Receiver<Rights>,
     stop: &CancellationToken,
 ) -> Result<(Arc<Provisioner>, JoinHandle<()>), AgentError> {
     let AgentParts {
@@ -396,7 +395,6 @@ async fn open_provisioner(
         pools: Arc::clone(&pools),
         storage: storage.clone(),
         qemu_img: config.qemu_img.clone().unwrap_or_else(|| "qemu-img".into()),
-        rights: rights.clone(),
         catalogue,
         tls: Arc::clone(tls),
         stop: stop.clone(),

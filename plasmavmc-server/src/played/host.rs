@@ -146,9 +146,12 @@ impl Host {
         let open = view.open_operations(id);
         let orders = open.iter().filter(|operation| {
             let operation = &operation.value;
-            operation.kind.is_order() && operation.state == OperationState::Pending && !operation.cancel_requested
+            operation.is(OperationKind::is_order)
+                && operation.state == OperationState::Pending
+                && !operation.cancel_requested
         });
-        let first = orders.min_by_key(|operation| operation.value.kind != OperationKind::Stop { force: true });
+        let first =
+            orders.min_by_key(|operation| operation.value.action() != Some(OperationKind::Stop { force: true }));
         let is_deleted = record.value.is_deleted();
         if let Some(order) = first.filter(|_| !is_deleted && vm.current_status().is_some()) {
             return Some(self.ordered(vm, record, order, guarded));
@@ -166,11 +169,11 @@ impl Host {
             write = write.expect(Key::VmRecord(id), record.revision);
         }
         if next == ObservedState::Running {
-            let starts = |operation: &&&Stored<Operation>| !operation.value.kind.is_order();
+            let starts = |operation: &&&Stored<Operation>| !operation.value.is(OperationKind::is_order);
             let starts = open
                 .iter()
                 .filter(starts)
-                .filter(|start| start.value.kind != OperationKind::Delete);
+                .filter(|start| start.value.action() != Some(OperationKind::Delete));
             write = starts.fold(write, |write, start| end(write, start, OperationState::Done, "it runs"));
         }
         let runs = next != ObservedState::Stopped;
@@ -179,7 +182,7 @@ impl Host {
     }
 
     fn ordered(&self, vm: &VmView, record: &Stored<VmRecord>, order: &Stored<Operation>, guarded: Transaction) -> Step {
-        let (id, kind) = (order.value.vm, order.value.kind);
+        let (id, kind) = order.value.lifecycle().unwrap();
         let state = vm.current_status().map(|status| status.value.state.vm_state());
         let state = state.unwrap_or(plasmavmc_types::VmState::Pending);
         let runs_now = self.book.lock().contains_key(&id);

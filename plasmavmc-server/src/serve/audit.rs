@@ -192,7 +192,13 @@ fn name_of(view: &ClusterView, vm: &VmRef) -> Option<String> {
     };
     let mut operations = view.operations.values();
     let known = view.vms.get(&id).and_then(VmView::name);
-    let name = known.or_else(|| Some(&operations.find(|operation| operation.value.vm == id)?.value.vm_name));
+    let name = known.or_else(|| {
+        Some(
+            operations
+                .find_map(|operation| operation.value.task.vm().filter(|(vm, _)| *vm == id))?
+                .1,
+        )
+    });
     name.map(ToString::to_string)
 }
 

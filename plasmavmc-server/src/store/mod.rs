@@ -4,6 +4,7 @@
 //!   write    sends a transaction
 //!   change   decides, commits, retries
 //!   cache    everything stored, followed live: the input of all decisions and answers
+//!   engine   runs the operations of this host
 //!   commits  how long transactions take
 //!   newer    keeps what newer versions have stored, and writes nothing into a format it does not know
 //! ```
@@ -13,12 +14,14 @@
 pub mod cache;
 mod change;
 mod commits;
+mod engine;
 mod newer;
 pub mod write;
 
 pub use cache::{Cache, CacheError, Change, Changes, ChangesError, Figures, Unreadable};
 pub use change::{Store, StoreError};
 pub use commits::{CommitLatency, TimedKv};
+pub use engine::{Engine, Reporter, Running, new_operation_id};
 pub use newer::KeepsNewer;
 pub use plasmavmc_core::stored::{
     Alerts, AuditRecord, CallOutcome, ClusterConfig, DecisionId, DroppedImage, Entry, Key, KeyChange, KeyStep, Login,

@@ -3,8 +3,8 @@
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_types::{
     Address, Affinity, AgentPolicy, Dependency, DependencyReached, Disk, DiskLocation, HaPolicy, HostName, HostRecord,
-    Operation, OperationKind, OperationState, PoolName, RestartPolicy, ShortName, Timings, VmName, VmNumber, VmRecord,
-    VmRecordParts, VmSpec, VmSpecFields,
+    Operation, OperationKind, OperationState, PoolName, Progress, RestartPolicy, ShortName, Task, Timings, VmName,
+    VmNumber, VmRecord, VmRecordParts, VmSpec, VmSpecFields,
 };
 
 use crate::breaks::Breaks;
@@ -141,9 +141,13 @@ impl VmSetup {
         });
         let operation = Operation {
             id: ids::operation(operation),
-            kind: OperationKind::Create,
-            vm: ids::vm(number),
-            vm_name: VmName::new(self.name.as_str()).ok()?,
+            task: Task::Lifecycle {
+                kind: OperationKind::Create,
+                vm: ids::vm(number),
+                name: VmName::new(self.name.as_str()).ok()?,
+            },
+            requester: None,
+            progress: Progress::default(),
             state: OperationState::Pending,
             step: String::new(),
             created_at_ms: now_ms,

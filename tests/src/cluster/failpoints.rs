@@ -54,7 +54,7 @@ pub struct Failpoints {
 const OF_GUESTS: [&str; 3] = ["stop-", "reboot-", "power-"];
 
 /// Failpoints in the handling of images.
-const OF_IMAGES: [&str; 5] = ["pull-", "import-", "record-", "copy-", "clean-"];
+const OF_IMAGES: [&str; 4] = ["engine-", "import-", "copy-", "clean-"];
 
 /// Failpoints in the handling of failed hosts, which a single host does not reach. See `together`.
 const OF_CLUSTERS: [&str; 5] = ["fence-", "failover-", "freeze-", "thaw-", "leave-"];

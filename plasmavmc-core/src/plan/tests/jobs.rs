@@ -1,6 +1,6 @@
 //! Jobs of hosts, and records of images that were dropped.
 
-use plasmavmc_types::{ImageDigest, Job};
+use plasmavmc_types::{ImageDigest, Operation};
 
 use super::failover::fenced;
 use super::*;
@@ -25,14 +25,14 @@ fn a_job_fails_when_the_session_of_its_host_is_over() {
         };
         assert_eq!(error.reason, "HOST_LOST");
     }
-    let done = |job: &mut Job| job.state = OperationState::Done;
+    let done = |job: &mut Operation| job.state = OperationState::Done;
     check(&Cluster::of_hosts(1).with_job(1, 1, done).booted(1), &[]);
 }
 
 #[test]
 fn old_jobs_are_let_go_of() {
     const DAY_MS: u64 = 24 * 3600 * 1000;
-    let done = |job: &mut Job| (job.state, job.updated_at_ms) = (OperationState::Done, 0);
+    let done = |job: &mut Operation| (job.state, job.updated_at_ms) = (OperationState::Done, 0);
     let cluster = Cluster::of_hosts(1).with_job(1, 1, done).with_job(2, 1, |_| ());
     for (now_ms, expected) in [(DAY_MS, vec![]), (DAY_MS + 1, vec![Key::Job(operation_id(1))])] {
         let actions = plan(&cluster.view, &cluster.heard, now_ms).into_iter();
@@ -51,7 +51,10 @@ fn a_dropped_image_is_forgotten_when_there_are_many_later_ones() {
     let dropped = |count: u16| {
         let mut cluster = Cluster::of_hosts(1);
         for number in 0..count {
-            let dropped = DroppedImage { at_ms: number.into() };
+            let dropped = DroppedImage {
+                at_ms: number.into(),
+                unless_added_by: None,
+            };
             cluster.view.put(Entry::DroppedImage(digest(number), dropped), 1);
         }
         cluster

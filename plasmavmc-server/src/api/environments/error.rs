@@ -34,8 +34,6 @@ pub enum EnvironmentError {
     NotComplete { environment: String, failed: String },
     #[error("the work on environment {0} was cancelled: apply it again, and it goes on from there")]
     Cancelled(String),
-    #[error("the server that worked on environment {0} stops: apply it again, and it goes on from there")]
-    Stopped(String),
     #[error("this host has lost its session, so it changes nothing more: apply environment {0} again")]
     Lost(String),
 }
@@ -51,7 +49,6 @@ impl EnvironmentError {
             Self::Needs { .. } => (Code::FailedPrecondition, "CHANGE_NEEDS_FLAG"),
             Self::NotComplete { .. } => (Code::FailedPrecondition, "NOT_COMPLETE"),
             Self::Cancelled(_) => (Code::Aborted, "OPERATION_CANCELLED"),
-            Self::Stopped(_) => (Code::Unavailable, "STOPPING"),
             Self::Lost(_) => (Code::Aborted, "HOST_LOST"),
         }
     }

@@ -34,7 +34,6 @@ use super::vms::service::hide_from;
 use crate::store::{Key, Transaction};
 use outside::{CallsOf, Outside};
 
-pub use apply::{Applying, keep_tidy};
 pub use error::EnvironmentError;
 
 pub(super) async fn list(backend: &Backend) -> Result<ListEnvironmentsResponse, ApiError> {

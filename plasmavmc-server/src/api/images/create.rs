@@ -5,16 +5,12 @@ use plasmavmc_proto::api::{self, CreateImageRequest};
 use plasmavmc_storage::import::SourceFormat;
 use plasmavmc_types::{DiskFormat, ImageName};
 
-use super::{PEER_WITHIN, refuse_taken, running, shown_job};
+use super::{PEER_WITHIN, begin, refuse_taken};
 use crate::api::Member;
 use crate::api::backend::Backend;
 use crate::api::error::ApiError;
-use crate::host_agent::images::{Pull, PullError, Source};
+use crate::host_agent::images::{Pull, Source};
 use crate::peers::{ask, hosts};
-use crate::store::WriteError;
-
-/// How often to look again at a VM that others change at the same time.
-const TRIES: u32 = 5;
 
 fn find(backend: &Backend, request: &CreateImageRequest) -> Result<Original, ApiError> {
     backend.cache.read(|view| {
@@ -32,12 +28,15 @@ fn find(backend: &Backend, request: &CreateImageRequest) -> Result<Original, Api
 }
 
 /// Makes the image on this host, or asks the one that has the disk.
-pub async fn anywhere(place: &Member, request: CreateImageRequest) -> Result<api::Operation, ApiError> {
-    let backend = &place.backend;
+pub async fn anywhere(
+    place: &Member,
+    backend: &Backend,
+    request: CreateImageRequest,
+) -> Result<api::Operation, ApiError> {
     backend.catch_up().await?;
     let holder = find(backend, &request)?.host;
     if holder == backend.host {
-        return here(place, &request).await;
+        return here(place, backend, &request).await;
     }
     let found = backend.cache.read(|view| {
         let (_, name, address) = hosts(view).find(|(id, ..)| *id == holder)?;
@@ -45,7 +44,7 @@ pub async fn anywhere(place: &Member, request: CreateImageRequest) -> Result<api
     });
     let (host, address) = found.ok_or_else(|| ApiError::HostNotFound(holder.to_string()))?;
     let asked = ask(&place.tls.connects, &address, PEER_WITHIN, |mut server| async move {
-        server.create_image(request).await
+        server.create_image(backend.forwarded(request)).await
     });
     asked.await.map_err(|status| ApiError::Elsewhere {
         code: status.code(),
@@ -54,38 +53,27 @@ pub async fn anywhere(place: &Member, request: CreateImageRequest) -> Result<api
 }
 
 /// Makes the image on this host.
-pub async fn here(place: &Member, request: &CreateImageRequest) -> Result<api::Operation, ApiError> {
-    let backend = &place.backend;
+pub async fn here(place: &Member, backend: &Backend, request: &CreateImageRequest) -> Result<api::Operation, ApiError> {
     let images = place.images.as_ref().ok_or(ApiError::Witness)?;
     let image = ImageName::new(request.name.as_str())?;
-    for _ in 0..TRIES {
-        backend.catch_up().await?;
-        let original = find(backend, request)?;
-        let from = format!("disk {} of VM {}", original.disk.name, original.spec.name);
-        let pull = Pull {
-            image: image.clone(),
-            pool: original.pool.clone(),
-            format: match original.disk.format {
-                DiskFormat::Qcow2 => SourceFormat::Qcow2,
-                DiskFormat::Raw => SourceFormat::Raw,
-            },
-            user: original.user.clone(),
-            replaces: request.replace,
-            source: Source::Disk {
-                original: Box::new(original),
-                from: from.clone(),
-            },
-        };
-        match running(backend, &image) {
-            Some(job) if job.task == pull.task() => return Ok(shown_job(backend, &job)),
-            Some(_) => return Err(PullError::UnderWay(image).into()),
-            None => refuse_taken(backend, images, &image, &from, request.replace)?,
-        }
-        match images.begin(pull).await {
-            // Somebody has changed the VM since.
-            Err(PullError::Write(WriteError::Raced)) => {}
-            begun => return Ok(shown_job(backend, &begun?)),
-        }
-    }
-    Err(ApiError::Contended { tries: TRIES })
+
+    backend.catch_up().await?;
+    let original = find(backend, request)?;
+    let from = format!("disk {} of VM {}", original.disk.name, original.spec.name);
+    let pull = Pull {
+        image: image.clone(),
+        pool: original.pool.clone(),
+        format: match original.disk.format {
+            DiskFormat::Qcow2 => SourceFormat::Qcow2,
+            DiskFormat::Raw => SourceFormat::Raw,
+        },
+        user: original.user.clone(),
+        replaces: request.replace,
+        source: Source::Disk {
+            original: Box::new(original),
+            from: from.clone(),
+        },
+    };
+    refuse_taken(backend, images, &image, &from, request.replace)?;
+    begin(backend, images, pull).await
 }

@@ -19,7 +19,7 @@ use plasmavmc_types::{BackupState, DiskWork, LastBackup, RepositoryWork, ShortNa
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::{Request, Response, Status};
 
-use super::jobs::{Running, begin, begin_for};
+use super::jobs::{DiskJob, begin, begin_for};
 use super::{disks_of, mib, restore, settings, targets};
 use crate::api::requests::Asked;
 use crate::api::{Api, ApiError, Backend};
@@ -33,7 +33,7 @@ pub const SHORT_ID: usize = 8;
 /// How long a backup waits for a VM that starts or stops.
 const STEADY_WITHIN: Duration = Duration::from_secs(60);
 
-pub async fn write(job: &Running, vm: VmId, target: &ShortName, plan: Option<&ShortName>) -> Result<String, ApiError> {
+pub async fn write(job: &DiskJob, vm: VmId, target: &ShortName, plan: Option<&ShortName>) -> Result<String, ApiError> {
     let (backend, disks) = (job.backend(), disks_of(&job.place)?);
     let repository = targets::repository(backend, target)?;
     let last = backend
@@ -129,7 +129,7 @@ fn summary(backup: &Backup, read_bytes: u64, sealed: &Sealed, problem: String) -
 }
 
 /// Runs at full speed while the guests of this host leave their disks alone.
-async fn send_blocks(job: &Running, mut reader: Reader, writer: &mut Worker) -> Result<(), ApiError> {
+async fn send_blocks(job: &DiskJob, mut reader: Reader, writer: &mut Worker) -> Result<(), ApiError> {
     let disks = disks_of(&job.place)?;
     let (mut began, mut used_bytes) = (Instant::now(), disks.guests_storage_bytes());
     while let Some((start, block)) = reader.next().await.map_err(DisksError::from)? {
@@ -159,7 +159,7 @@ pub fn edit_state(
     .unwrap_or_default()
 }
 
-async fn expire(job: &Running, vm: VmId, target: &ShortName, plan: Option<&ShortName>) -> Result<(), ApiError> {
+async fn expire(job: &DiskJob, vm: VmId, target: &ShortName, plan: Option<&ShortName>) -> Result<(), ApiError> {
     let wanted = job.backend().cache.read(|view| {
         let (plan, target) = (plan?.clone(), &view.backup_targets.get(target)?.value);
         let keep = view

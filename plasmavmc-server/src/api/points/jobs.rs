@@ -1,102 +1,78 @@
-//! The life of the jobs about disks and repositories.
-//!
-//! ```text
-//!   any server, or a plan --> pending --its host--> running --> done, failed, cancelled
-//! ```
-//! A job is cancelled by dropping its work, so every step may be its last, as when the server dies.
+//! Operations on disks and repositories: how they begin, by a call or by a plan, and which function carries each out.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use futures::TryFutureExt;
 use plasmavmc_core::backups;
-use plasmavmc_core::code::Code;
+use plasmavmc_core::operations::interrupted;
 use plasmavmc_core::points::{self, AtHome};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
-use plasmavmc_types::{
-    BackupFailure, DiskWork, HostId, Job, OperationId, OperationKind, OperationState, Progress, RepositoryWork, Role,
-    Task, VmId,
-};
-use tokio::sync::watch;
+use plasmavmc_types::{DiskWork, HostId, OperationId, OperationKind, RepositoryWork, Role, Task, VmId};
 use tokio::time::{Instant, MissedTickBehavior, interval};
-use uuid::Uuid;
 
-use super::{backups as backup, disks_of, refused, restore, snapshots, targets};
+use super::{backups as backup, disks_of, restore, snapshots, targets};
 use crate::api::caller::Caller;
+use crate::api::operations::shown;
 use crate::api::requests::Asked;
 use crate::api::vms::act::{Order, act};
-use crate::api::{ApiError, Backend, Member, show};
+use crate::api::{ApiError, Backend, Member};
 use crate::clock::{utc_offset_s, wall_ms};
-use crate::store::{Entry, Key, Transaction};
-use crate::task;
+use crate::store::{Running, Transaction, new_operation_id};
 
-/// How often progress is written down, and plans are looked at.
+/// How often plans are looked at.
 const TICK: Duration = Duration::from_secs(1);
 /// For a forced stop, or the beginning of a start.
 const ORDER_WITHIN: Duration = Duration::from_secs(120);
 
-/// The jobs that this process runs.
-#[derive(Debug, Clone, Default)]
-pub struct OpenJobs(Arc<Mutex<BTreeSet<OperationId>>>);
-
-/// A job of this process, until it is dropped.
-#[derive(Debug)]
-pub struct Running {
+/// An operation on disks or a repository that this host runs. Clones share it.
+#[derive(Debug, Clone)]
+pub struct DiskJob {
     pub place: Arc<Member>,
     pub id: OperationId,
-    report: watch::Sender<(String, Progress)>,
-    is_irrevocable: AtomicBool,
+    pub running: Arc<Running>,
 }
 
-pub fn new_id() -> OperationId {
-    OperationId::from_uuid(Uuid::new_v4())
+impl DiskJob {
+    pub fn new(place: &Arc<Member>, running: Running) -> Self {
+        Self {
+            place: Arc::clone(place),
+            id: running.id,
+            running: Arc::new(running),
+        }
+    }
+
+    pub fn backend(&self) -> &Backend {
+        &self.place.backend
+    }
+
+    pub fn step(&self, step: impl Into<String>, total_bytes: u64) {
+        self.running.reporter.step(step, total_bytes);
+    }
+
+    pub fn advance(&self, bytes: usize) {
+        self.running.reporter.advance(bytes);
+    }
+
+    pub async fn commit(
+        &self,
+        decide: impl Fn(&ClusterView) -> Result<Transaction, ApiError> + Send + Sync,
+    ) -> Result<(), ApiError> {
+        self.running.commit(decide).await
+    }
+
+    /// Does the work, and then removes the files that it has staged and not used.
+    pub async fn run(&self, work: impl Future<Output = Result<String, ApiError>> + Send) -> Result<(), ApiError> {
+        let outcome = self.running.run(work.err_into()).await;
+        disks_of(&self.place)?.sweep().await;
+        Ok(outcome.map(drop)?)
+    }
 }
 
-/// Stores a job for a host. For a VM that exists, that is its own host.
-pub fn store(view: &ClusterView, id: OperationId, task: Task, host: HostId) -> Result<Transaction, ApiError> {
-    let mut write = Transaction::new();
-    let host = match &task {
-        Task::Disks {
-            vm,
-            work: DiskWork::Recreate { .. } | DiskWork::Open { .. } | DiskWork::Import,
-            name,
-        } => {
-            if let Some((other, _)) = points::jobs_of(view, *vm).next() {
-                let message = format!("VM {name} is being created already, by operation {}", other.id);
-                return Err(refused(Code::Aborted, "OPERATION_IN_PROGRESS", message));
-            }
-            host
-        }
-        Task::Disks { vm, work, .. } => {
-            let home = AtHome::of(view, *vm)?;
-            home.admit(work)?;
-            // It changes nothing, but of two jobs that begin at the same time only one is admitted.
-            write = home.edit(|_| ());
-            home.host
-        }
-        _ => host,
-    };
-    let session = view.hosts.get(&host).and_then(|host| host.session.as_ref());
-    let session = session.filter(|session| session.value.is_open()).ok_or_else(|| {
-        let message = format!("host {}, which has to do this, is not in contact", view.host_name(host));
-        refused(Code::FailedPrecondition, "HOST_AWAY", message)
-    })?;
-    let now_ms = wall_ms();
-    Ok(write.create(Job {
-        id,
-        task,
-        state: OperationState::Pending,
-        step: String::new(),
-        progress: Progress::default(),
-        created_at_ms: now_ms,
-        updated_at_ms: now_ms,
-        cancel_requested: false,
-        host,
-        epoch: session.value.epoch,
-    }))
+pub async fn run(job: DiskJob, task: Task) {
+    // The record of the operation has the outcome.
+    let _ = job.run(carry_out(&job, &task)).await;
 }
 
 /// Begins the job that `choose` names, unless this request has begun one before.
@@ -105,17 +81,12 @@ pub async fn begin(
     asked: &Asked,
     choose: impl Fn(&ClusterView) -> Result<(Task, HostId), ApiError> + Send + Sync,
 ) -> Result<api::Operation, ApiError> {
-    let id = new_id();
-    let begun = backend.store.change::<_, ApiError>(|view, _| {
+    let begun = backend.engine.submit::<ApiError>(|view, _, id| {
         if let Some(first) = asked.operation(view, &backend.scope)? {
             return Ok((None, first));
         }
         let (task, host) = choose(view)?;
-        let vm = if let Task::Disks { vm, .. } = &task {
-            Some(*vm)
-        } else {
-            None
-        };
+        let vm = task.vm().map(|(vm, _)| vm);
         let is_snapshot = matches!(
             &task,
             Task::Disks {
@@ -123,7 +94,7 @@ pub async fn begin(
                 ..
             }
         );
-        let mut write = store(view, id, task, host)?;
+        let mut write = backend.admit(view, id, task, host)?;
         if let Some(vm) = vm.filter(|_| is_snapshot) {
             write = backend.scope.charged_snapshot(view, vm, write)?;
         }
@@ -150,13 +121,6 @@ pub fn task_of(view: &ClusterView, vm: VmId, work: DiskWork) -> Result<Task, Api
     Ok(Task::Disks { vm, name, work })
 }
 
-pub fn shown(backend: &Backend, id: OperationId) -> Result<api::Operation, ApiError> {
-    let shown = backend
-        .cache
-        .read(|view| Some(show::job(view, &view.jobs.get(&id)?.value)));
-    shown.ok_or_else(|| ApiError::OperationNotFound(id.to_string()))
-}
-
 /// Stops, starts or deletes a VM, and waits only for a stop. For `job`, see [`points::note_order`].
 pub async fn order(backend: &Backend, vm: VmId, kind: OperationKind, job: Option<OperationId>) -> Result<(), ApiError> {
     let waits = matches!(kind, OperationKind::Stop { .. });
@@ -176,54 +140,37 @@ pub async fn order_as_admin(backend: &Backend, order: Order) -> Result<(), ApiEr
     act(backend, order, Asked::new("", "", &())?, caller).await.map(drop)
 }
 
-/// Runs until the server stops.
-pub async fn keep_working(place: Arc<Member>) {
+/// Begins what backup plans want, and removes what has expired.
+pub async fn schedule(place: Arc<Member>) {
     let (backend, mut ticks) = (&place.backend, interval(TICK));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let plans = async {
-        loop {
-            ticks.tick().await;
-            for (vm, job) in backend.cache.read(|view| points::left_off(view, backend.host)) {
-                if let Err(error) = restore::start_again(backend, vm, job).await {
-                    tracing::debug!(%vm, %error, "it is not started again yet");
-                }
-            }
-            // What is not deleted in time becomes a problem in the status.
-            let expire = |view: &ClusterView| points::expire_replaced(view, backend.host, wall_ms());
-            if backend.cache.read(expire).is_some()
-                && let Err(error) = backend.change(|view| Ok(expire(view))).await
-            {
-                tracing::debug!(%error, "replaced disks are kept a little longer");
-            }
-            // Whatever keeps backups from beginning shows when they are overdue.
-            if let Err(error) = follow_plans(backend).await {
-                tracing::debug!(%error, "a planned job has not begun");
-            }
-            for vm in backend
-                .cache
-                .read(|view| backups::expired_vms(view, backend.host, wall_ms()))
-            {
-                if let Err(error) = order(backend, vm, OperationKind::Delete, None).await {
-                    tracing::debug!(%vm, %error, "a temporary VM is not deleted yet");
-                }
+
+    loop {
+        ticks.tick().await;
+        for (vm, job) in backend.cache.read(|view| points::left_off(view, backend.host)) {
+            if let Err(error) = restore::start_again(backend, vm, job).await {
+                tracing::debug!(%vm, %error, "it is not started again yet");
             }
         }
-    };
-    let takes_up = async {
-        let is_ours = |task: &Task| matches!(task, Task::Disks { .. } | Task::Repository { .. });
-        let take = |view: &ClusterView| {
-            let open = view.jobs.values().map(|job| &job.value).filter(|job| !job.is_ended());
-            let mut own = open.filter(|job| job.host == backend.host && is_ours(&job.task));
-            own.find_map(|job| Some((Running::enter(&place, job.id)?, job.task.clone())))
-        };
-        while let Ok((running, task)) = backend.wait_for(take).await {
-            let work = async move { drop(running.run(carry_out(&running, &task)).await) };
-            task::spawn(backend.stop.clone().run_until_cancelled_owned(work));
+        // What is not deleted in time becomes a problem in the status.
+        let expire = |view: &ClusterView| points::expire_replaced(view, backend.host, wall_ms());
+        if backend.cache.read(expire).is_some()
+            && let Err(error) = backend.change(|view| Ok(expire(view))).await
+        {
+            tracing::debug!(%error, "replaced disks are kept a little longer");
         }
-    };
-    tokio::select! {
-        () = plans => {}
-        () = takes_up => {}
+        // Whatever keeps backups from beginning shows when they are overdue.
+        if let Err(error) = follow_plans(backend).await {
+            tracing::debug!(%error, "a planned job has not begun");
+        }
+        for vm in backend
+            .cache
+            .read(|view| backups::expired_vms(view, backend.host, wall_ms()))
+        {
+            if let Err(error) = order(backend, vm, OperationKind::Delete, None).await {
+                tracing::debug!(%vm, %error, "a temporary VM is not deleted yet");
+            }
+        }
     }
 }
 
@@ -232,9 +179,9 @@ async fn follow_plans(backend: &Backend) -> Result<(), ApiError> {
     let is_due = backend.cache.read(|view| due(view).is_some());
     let decide = |view: &ClusterView| {
         let Some(task) = due(view) else { return Ok(None) };
-        let write = store(view, new_id(), task.clone(), backend.host)?;
+        let write = backend.admit(view, new_operation_id(), task.clone(), backend.host)?;
         Ok(Some(match &task {
-            Task::Repository { target, work } => targets::edit(view, target, write, |it| match work {
+            Task::Repository { target, work } => backups::edit_target(view, target, write, |it| match work {
                 RepositoryWork::Prune => it.pruned_at_ms = wall_ms(),
                 _ => it.checked_at_ms = Some(wall_ms()),
             }),
@@ -245,7 +192,7 @@ async fn follow_plans(backend: &Backend) -> Result<(), ApiError> {
 }
 
 /// Returns what the job has achieved, for people.
-async fn carry_out(job: &Running, task: &Task) -> Result<String, ApiError> {
+async fn carry_out(job: &DiskJob, task: &Task) -> Result<String, ApiError> {
     match task {
         Task::Disks { vm, name, work } => match work {
             DiskWork::Snapshot { snapshot, description } => snapshots::take(job, *vm, snapshot, description).await,
@@ -260,224 +207,10 @@ async fn carry_out(job: &Running, task: &Task) -> Result<String, ApiError> {
             } => restore::anew(job, (*vm, name), (target, backup), *start, *succeeds).await,
             DiskWork::Open { target, backup } => restore::temporary(job, (*vm, name), (target, backup)).await,
             DiskWork::Test { target } => restore::test(job, *vm, target).await,
-            // These are entered before they are stored.
-            DiskWork::Export | DiskWork::Import => Err(lost()),
+            // The call that has their stream runs these.
+            DiskWork::Export | DiskWork::Import => Err(interrupted().into()),
         },
         Task::Repository { target, work } => targets::maintain(job, target, *work).await,
-        _ => Err(lost()),
-    }
-}
-
-fn lost() -> ApiError {
-    let why = "its server stopped during it, or lost contact: ask for it again";
-    refused(Code::Aborted, "HOST_LOST", why.to_owned())
-}
-
-fn cancelled() -> ApiError {
-    refused(Code::Aborted, "OPERATION_CANCELLED", "it was cancelled".to_owned())
-}
-
-/// Adds what has to be remembered when a job has failed.
-fn note_failure(view: &ClusterView, task: &Task, text: &str, is_damage: bool) -> Transaction {
-    let failure = Some(BackupFailure {
-        at_ms: wall_ms(),
-        text: text.to_owned(),
-    });
-    let noted = match task {
-        Task::Disks {
-            vm,
-            work: DiskWork::Backup { target, .. },
-            ..
-        } => points::edit(view, *vm, |points| {
-            points.backups.entry(target.clone()).or_default().failure = failure
-        }),
-        Task::Disks {
-            vm,
-            work: DiskWork::Test { target },
-            ..
-        } => points::edit(view, *vm, |points| {
-            points.backups.entry(target.clone()).or_default().test_failure = failure
-        }),
-        Task::Repository { target, work } => Some(targets::edit(view, target, Transaction::new(), |it| {
-            targets::note_failure(it, *work, is_damage, text);
-        })),
-        _ => None,
-    };
-    noted.unwrap_or_default()
-}
-
-impl Running {
-    /// `None`: it runs already.
-    pub fn enter(place: &Arc<Member>, id: OperationId) -> Option<Self> {
-        let is_new = place.jobs.0.lock().insert(id);
-        is_new.then(|| Self {
-            place: Arc::clone(place),
-            id,
-            report: watch::Sender::default(),
-            is_irrevocable: AtomicBool::new(false),
-        })
-    }
-
-    pub fn backend(&self) -> &Backend {
-        &self.place.backend
-    }
-
-    pub fn step(&self, step: impl Into<String>, total_bytes: u64) {
-        let done_bytes = 0;
-        self.report.send_replace((
-            step.into(),
-            Progress {
-                done_bytes,
-                total_bytes,
-            },
-        ));
-    }
-
-    /// From now on, a cancellation does not drop the work. It still refuses a commit.
-    pub fn finish_anyway(&self) {
-        self.is_irrevocable.store(true, Ordering::Relaxed);
-    }
-
-    pub fn advance(&self, bytes: usize) {
-        self.report
-            .send_modify(|(_, progress)| progress.done_bytes += bytes as u64);
-    }
-
-    /// Commits what `decide` says, unless the job has ended. So a host that was given up changes nothing later.
-    pub async fn commit(
-        &self,
-        decide: impl Fn(&ClusterView) -> Result<Transaction, ApiError> + Send + Sync,
-    ) -> Result<(), ApiError> {
-        commit_for(self.backend(), self.id, decide).await
-    }
-
-    /// Changes the job, if it is still open and `change` says so.
-    async fn note(
-        &self,
-        change: impl Fn(&ClusterView, &mut Job) -> Option<Transaction> + Send + Sync,
-    ) -> Result<(), ApiError> {
-        let decide = |view: &ClusterView| {
-            let Some(stored) = view.jobs.get(&self.id).filter(|job| !job.value.is_ended()) else {
-                return Ok(None);
-            };
-            let mut job = stored.value.clone();
-            job.updated_at_ms = wall_ms();
-            let write = change(view, &mut job);
-            Ok(write.map(|write| write.expect(Key::Job(self.id), stored.revision).put(Entry::from(job))))
-        };
-        self.backend().change(decide).await
-    }
-
-    /// Does the work of a pending job, and ends the job as the work ends.
-    pub async fn run(&self, work: impl Future<Output = Result<String, ApiError>>) -> Result<(), ApiError> {
-        let outcome = tokio::select! {
-            outcome = async { self.take_up().await?; work.await } => Some(outcome),
-            () = self.follow() => None,
-        };
-        let (state, step) = match &outcome {
-            Some(Ok(step)) => (OperationState::Done, step.clone()),
-            Some(Err(error)) => (OperationState::Failed(error.of_operation()), String::new()),
-            None => (OperationState::Cancelled, String::new()),
-        };
-        let end = |view: &ClusterView, job: &mut Job| {
-            (job.state, job.step) = (state.clone(), step.clone());
-            Some(match &state {
-                OperationState::Failed(error) if error.reason != "HOST_LOST" => {
-                    note_failure(view, &job.task, &error.message, error.reason == "REPOSITORY_DAMAGED")
-                }
-                OperationState::Cancelled => note_failure(view, &job.task, "it was cancelled", false),
-                _ => Transaction::new(),
-            })
-        };
-        let mut ticks = interval(TICK);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // Until the store answers again. By then the controller may have ended the job.
-        while self.note(end).await.is_err() {
-            ticks.tick().await;
-        }
-        if let OperationState::Failed(error) = &state {
-            tracing::warn!(job = %self.id, "it has failed: {}", error.message);
-        }
-        disks_of(&self.place)?.sweep().await;
-        outcome.unwrap_or_else(|| Err(cancelled())).map(drop)
-    }
-
-    /// Fails if an earlier process has begun the job.
-    async fn take_up(&self) -> Result<(), ApiError> {
-        let decide = |view: &ClusterView| {
-            let stored = view
-                .jobs
-                .get(&self.id)
-                .filter(|job| job.value.state == OperationState::Pending);
-            let stored = stored.ok_or_else(lost)?;
-            let job = Job {
-                state: OperationState::Running,
-                ..stored.value.clone()
-            };
-            Ok(Some(
-                Transaction::new().expect(Key::Job(self.id), stored.revision).put(job),
-            ))
-        };
-        self.backend().change(decide).await
-    }
-
-    /// Writes down the progress. Returns when the job is cancelled, or the controller has ended it.
-    async fn follow(&self) {
-        let (mut ticks, mut report) = (interval(TICK), self.report.subscribe());
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let notes = async {
-            while report.changed().await.is_ok() {
-                let (step, progress) = report.borrow_and_update().clone();
-                let change = |_: &ClusterView, job: &mut Job| {
-                    (job.step, job.progress) = (step.clone(), progress);
-                    Some(Transaction::new())
-                };
-                // The next one replaces it.
-                let _ = self.note(change).await;
-                ticks.reset();
-                ticks.tick().await;
-            }
-        };
-        let is_over =
-            |job: &Job| job.cancel_requested && !self.is_irrevocable.load(Ordering::Relaxed) || job.is_ended();
-        let over = self.backend().wait_for(|view| {
-            view.jobs
-                .get(&self.id)
-                .is_none_or(|job| is_over(&job.value))
-                .then_some(())
-        });
-        tokio::select! {
-            () = notes => {}
-            over = over => if over.is_err() {
-                // The server stops, and its next process ends the job.
-                std::future::pending().await
-            },
-        }
-    }
-}
-
-/// See [`Running::commit`].
-pub async fn commit_for(
-    backend: &Backend,
-    job: OperationId,
-    decide: impl Fn(&ClusterView) -> Result<Transaction, ApiError> + Send + Sync,
-) -> Result<(), ApiError> {
-    let guarded = |view: &ClusterView| {
-        let open = view
-            .jobs
-            .get(&job)
-            .filter(|job| !job.value.is_ended())
-            .ok_or_else(lost)?;
-        match open.value.cancel_requested {
-            true => Err(cancelled()),
-            false => Ok(Some(decide(view)?.expect(Key::Job(job), open.revision))),
-        }
-    };
-    backend.change(guarded).await
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        self.place.jobs.0.lock().remove(&self.id);
+        _ => Err(interrupted().into()),
     }
 }

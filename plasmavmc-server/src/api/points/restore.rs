@@ -23,7 +23,7 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::backups::{SHORT_ID, edit_state};
-use super::jobs::{self, Running, commit_for, order};
+use super::jobs::{self, DiskJob, order};
 use super::{disks_of, mib, refused, settings, targets};
 use crate::api::requests::Asked;
 use crate::api::vms::act::Order;
@@ -266,7 +266,7 @@ async fn delete_predecessor(backend: &Backend, old: VmId) -> Result<(), ApiError
 }
 
 /// Writes the disks and the small files of a backup beside those of a VM.
-async fn stage(job: &Running, (mut reader, saved): (Worker, &Saved), vm: (VmId, &VmSpec)) -> Result<(), ApiError> {
+async fn stage(job: &DiskJob, (mut reader, saved): (Worker, &Saved), vm: (VmId, &VmSpec)) -> Result<(), ApiError> {
     let is_saved = |disk: &Disk| saved.sizes.contains_key(disk.name.as_str());
     let mut staging: Staging = disks_of(&job.place)?
         .stage(vm, job.id, is_saved, saved.backup.data_bytes)
@@ -289,7 +289,7 @@ async fn stage(job: &Running, (mut reader, saved): (Worker, &Saved), vm: (VmId, 
     }
 }
 
-pub async fn in_place(job: &Running, vm: VmId, target: &ShortName, backup: &str) -> Result<String, ApiError> {
+pub async fn in_place(job: &DiskJob, vm: VmId, target: &ShortName, backup: &str) -> Result<String, ApiError> {
     let (reader, saved) = open(job.backend(), target, backup, true).await?;
     let spec = job.backend().cache.read(|view| {
         let home = AtHome::of(view, vm)?;
@@ -307,14 +307,15 @@ pub async fn in_place(job: &Running, vm: VmId, target: &ShortName, backup: &str)
 /// Switches a VM off, gives it the files that the job has prepared, and starts it again if it was on. `snapshots` says
 /// which snapshots these have.
 pub async fn replace_disks(
-    job: &Running,
+    job: &DiskJob,
     vm: VmId,
     snapshots: impl Fn(&ClusterView) -> Result<Vec<Snapshot>, ApiError> + Send + Sync + 'static,
 ) -> Result<String, ApiError> {
     job.step("replaces its disks", 0);
     let (place, id) = (Arc::clone(&job.place), job.id);
     // The VM must not stay off, and a job that has replaced the disks must not count as cancelled.
-    job.finish_anyway();
+    job.running.finish_anyway();
+    let operation = job.clone();
     let replaces = task::spawn(async move {
         let (backend, disks) = (&place.backend, disks_of(&place)?);
         let decide =
@@ -328,10 +329,9 @@ pub async fn replace_disks(
             }
             // If it is not off by then, the commit says so.
             let _ = timeout(OFF_WITHIN, backend.wait_for(|view| decide(view).transpose())).await;
-            commit_for(backend, id, |view| {
-                decide(view)?.ok_or_else(|| DisksError::Unsteady.into())
-            })
-            .await?;
+            operation
+                .commit(|view| decide(view)?.ok_or_else(|| DisksError::Unsteady.into()))
+                .await?;
             Ok::<_, ApiError>(disks.finish_replacement(vm).await?)
         };
         let replaced = replaced.await;
@@ -371,7 +371,7 @@ pub async fn start_again(backend: &Backend, vm: VmId, job: OperationId) -> Resul
 
 /// Stores a new VM whose disks the job has prepared on this host.
 pub async fn create(
-    job: &Running,
+    job: &DiskJob,
     start: bool,
     predecessor: Option<&Predecessor>,
     record: impl Fn(&ClusterView) -> Result<VmRecord, ApiError> + Send + Sync,
@@ -396,7 +396,7 @@ pub async fn create(
 
 /// Makes a VM from a backup. Returns what is different about it.
 async fn recreate(
-    job: &Running,
+    job: &DiskJob,
     opened: (Worker, &Saved),
     mut vm: NewVm<'_>,
     start: bool,
@@ -422,7 +422,7 @@ async fn recreate(
 }
 
 pub async fn anew(
-    job: &Running,
+    job: &DiskJob,
     vm: (VmId, &VmName),
     (target, backup): (&ShortName, &str),
     start: bool,
@@ -442,7 +442,7 @@ pub async fn anew(
 }
 
 pub async fn temporary(
-    job: &Running,
+    job: &DiskJob,
     vm: (VmId, &VmName),
     (target, backup): (&ShortName, &str),
 ) -> Result<String, ApiError> {
@@ -465,7 +465,7 @@ pub fn last_backup(view: &ClusterView, vm: VmId, target: &ShortName) -> Result<L
 }
 
 /// The VM of the test is deleted once the job has ended, however it ends.
-pub async fn test(job: &Running, vm: VmId, target: &ShortName) -> Result<String, ApiError> {
+pub async fn test(job: &DiskJob, vm: VmId, target: &ShortName) -> Result<String, ApiError> {
     let backend = job.backend();
     let failed = |why: String| refused(Code::FailedPrecondition, "NOT_BOOTED", why);
     let last = backend.cache.read(|view| last_backup(view, vm, target))?;

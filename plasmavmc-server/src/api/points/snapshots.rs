@@ -14,7 +14,7 @@ use plasmavmc_proto::node::LayersRequest;
 use plasmavmc_types::{Consistency, DiskWork, ReplacedDisks, RestorePoints, ShortName, Snapshot, VmId};
 use tonic::{Request, Response, Status};
 
-use super::jobs::{Running, begin_for};
+use super::jobs::{DiskJob, begin_for};
 use super::restore::replace_disks;
 use super::{disks_of, name_in};
 use crate::api::requests::Asked;
@@ -24,7 +24,7 @@ use crate::peers;
 const MAX_DESCRIPTION_BYTES: usize = 500;
 const HOST_WITHIN: Duration = Duration::from_secs(3);
 
-pub async fn take(job: &Running, vm: VmId, name: &ShortName, description: &str) -> Result<String, ApiError> {
+pub async fn take(job: &DiskJob, vm: VmId, name: &ShortName, description: &str) -> Result<String, ApiError> {
     job.step("seals its disks", 0);
     let sealed = disks_of(&job.place)?.seal(vm, job.id, true).await?;
     let snapshot = Snapshot {
@@ -59,7 +59,7 @@ pub async fn take(job: &Running, vm: VmId, name: &ShortName, description: &str) 
     Ok(told.join("; "))
 }
 
-pub async fn revert(job: &Running, vm: VmId, name: &ShortName) -> Result<String, ApiError> {
+pub async fn revert(job: &DiskJob, vm: VmId, name: &ShortName) -> Result<String, ApiError> {
     if let Some(replaced) = job.backend().cache.read(|view| points::replaced(view, vm, name)) {
         disks_of(&job.place)?.stage_undo(vm, job.id, &replaced).await?;
         return replace_disks(job, vm, move |_| Ok(replaced.snapshots.clone())).await;

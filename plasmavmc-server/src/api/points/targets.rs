@@ -13,7 +13,7 @@ use plasmavmc_types::{
 };
 use rand::distr::{Alphanumeric, SampleString};
 
-use super::jobs::Running;
+use super::jobs::DiskJob;
 use super::{name_in, refused};
 use crate::api::{ApiError, Backend};
 use crate::clock::{utc_offset_s, wall_ms};
@@ -46,22 +46,6 @@ pub fn find(view: &ClusterView, text: &str) -> Result<(ShortName, BackupTarget),
 
 pub fn repository(backend: &Backend, target: &ShortName) -> Result<Repository, ApiError> {
     Ok(backend.cache.read(|view| find(view, target.as_str()))?.1.repository)
-}
-
-/// Adds a change of a target to a transaction, if the target still exists.
-pub fn edit(
-    view: &ClusterView,
-    name: &ShortName,
-    write: Transaction,
-    change: impl FnOnce(&mut BackupTarget),
-) -> Transaction {
-    let Some(stored) = view.backup_targets.get(name) else {
-        return write;
-    };
-    let mut target = stored.value.clone();
-    change(&mut target);
-    let write = write.expect(Key::BackupTarget(name.clone()), stored.revision);
-    write.put(Entry::BackupTarget(name.clone(), target))
 }
 
 pub fn shown(name: &ShortName, target: &BackupTarget) -> api::BackupTarget {
@@ -176,7 +160,7 @@ pub async fn add(backend: &Backend, request: AddBackupTargetRequest) -> Result<A
 pub fn confirm(view: &ClusterView, name: &str, key: &str) -> Result<Transaction, ApiError> {
     let (name, target) = find(view, name)?;
     match target.repository.key == key {
-        true => Ok(edit(view, &name, Transaction::new(), |target| {
+        true => Ok(backups::edit_target(view, &name, Transaction::new(), |target| {
             target.is_key_confirmed = true
         })),
         false => Err(BackupError::WrongKey.into()),
@@ -293,21 +277,7 @@ pub fn delete_plan(view: &ClusterView, name: &str) -> Result<Transaction, ApiErr
     }
 }
 
-/// Only a full check clears a problem that begins like this, and nothing else replaces it.
-const DAMAGED: &str = "its data is damaged";
-
-pub fn note_failure(target: &mut BackupTarget, work: RepositoryWork, is_damage: bool, text: &str) {
-    target.problem = match work {
-        RepositoryWork::WeeklyCheck | RepositoryWork::Check { reads_data: true } if is_damage => {
-            format!("{DAMAGED}: {text}")
-        }
-        _ if target.problem.starts_with(DAMAGED) => return,
-        RepositoryWork::Prune => format!("its pruning has failed: {text}"),
-        RepositoryWork::WeeklyCheck | RepositoryWork::Check { .. } => format!("its check has failed: {text}"),
-    };
-}
-
-pub async fn maintain(job: &Running, target: &ShortName, work: RepositoryWork) -> Result<String, ApiError> {
+pub async fn maintain(job: &DiskJob, target: &ShortName, work: RepositoryWork) -> Result<String, ApiError> {
     let (request, step, done, word) = match work {
         RepositoryWork::Prune => (Request::Prune, "frees space", "its space is freed", "its pruning"),
         RepositoryWork::Check { reads_data } => {
@@ -338,7 +308,7 @@ pub async fn maintain(job: &Running, target: &ShortName, work: RepositoryWork) -
             target.problem.clear();
         }
     };
-    job.commit(|view| Ok(edit(view, target, Transaction::new(), clear)))
+    job.commit(|view| Ok(backups::edit_target(view, target, Transaction::new(), clear)))
         .await?;
     Ok(done.to_owned())
 }

@@ -23,14 +23,13 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use uuid::Uuid;
 
-use super::jobs::{self, Running};
+use super::jobs::{self, DiskJob};
 use super::restore::{create, new_record};
 use super::{disks_of, mib, refused};
 use crate::api::vms::planned::Planner;
-use crate::api::{Api, ApiError, Backend, Member, find_host};
+use crate::api::{Api, ApiError, Backend, Member, find_host, operations};
 use crate::host_agent::disks::{DisksError, UEFI_VARS};
 use crate::peers;
-use crate::task;
 
 /// A client may wait for another system to shut a VM down.
 const SILENT: Duration = Duration::from_secs(1800);
@@ -90,21 +89,21 @@ fn id_in(first: &ImportVmRequest) -> Result<VmId, ApiError> {
     })
 }
 
-/// Stores a job that a stream of this process carries out.
+/// Stores an operation that a stream of this process carries out.
 async fn begin(
     place: &Arc<Member>,
+    backend: &Backend,
     task: impl Fn(&ClusterView) -> Result<Task, ApiError> + Send + Sync,
-) -> Result<Running, ApiError> {
-    let (backend, id) = (&place.backend, jobs::new_id());
-    let running = Running::enter(place, id).ok_or_else(|| ApiError::Internal("the id of a job is taken".to_owned()))?;
-    backend
-        .change(|view| jobs::store(view, id, task(view)?, backend.host).map(Some))
-        .await?;
-    Ok(running)
+) -> Result<DiskJob, ApiError> {
+    let running = backend
+        .engine
+        .begin(|view, id| backend.admit(view, id, task(view)?, backend.host));
+    Ok(DiskJob::new(place, running.await?))
 }
 
 pub async fn import_here(
     place: &Arc<Member>,
+    backend: &Backend,
     mut input: Streaming<ImportVmRequest>,
 ) -> Result<Output<ImportVmResponse>, ApiError> {
     let first = next(&mut input).await?;
@@ -116,22 +115,22 @@ pub async fn import_here(
         );
         Ok(Task::Disks { vm, name, work })
     };
-    let (job, (answers, answered)) = (begin(place, task).await?, mpsc::channel(1));
-    task::spawn(place.backend.stop.clone().run_until_cancelled_owned(async move {
+    let (job, (answers, answered)) = (begin(place, backend, task).await?, mpsc::channel(1));
+    backend.engine.spawn(async move {
         let ended = job.run(receive(&job, (vm, voters), (first, input), &answers)).await;
         let last = ended.and_then(|()| confirmation(&job));
         let _ = timeout(SILENT, answers.send(last.map_err(Status::from))).await;
-    }));
+    });
     Ok(ReceiverStream::new(answered).boxed())
 }
 
-fn confirmation(job: &Running) -> Result<ImportVmResponse, ApiError> {
-    let operation = Some(jobs::shown(job.backend(), job.id)?);
+fn confirmation(job: &DiskJob) -> Result<ImportVmResponse, ApiError> {
+    let operation = Some(operations::shown(job.backend(), job.id)?);
     Ok(ImportVmResponse { operation })
 }
 
 async fn receive(
-    job: &Running,
+    job: &DiskJob,
     (vm, voters): (VmId, usize),
     (first, mut input): (ImportVmRequest, Streaming<ImportVmRequest>),
     answers: &Answers<ImportVmResponse>,
@@ -176,24 +175,28 @@ async fn receive(
     Ok(format!("{} received", mib(received_bytes)))
 }
 
-pub async fn export_here(place: &Arc<Member>, request: &ExportVmRequest) -> Result<Output<ExportVmResponse>, ApiError> {
+pub async fn export_here(
+    place: &Arc<Member>,
+    backend: &Backend,
+    request: &ExportVmRequest,
+) -> Result<Output<ExportVmResponse>, ApiError> {
     let vm = super::vm_in(&request.id)?;
-    let job = begin(place, |view| {
+    let job = begin(place, backend, |view| {
         disks_of(place)?.at_home(view, vm)?;
         jobs::task_of(view, vm, DiskWork::Export)
     });
     let (job, (answers, answered)) = (job.await?, mpsc::channel(4));
-    task::spawn(place.backend.stop.clone().run_until_cancelled_owned(async move {
+    backend.engine.spawn(async move {
         let last = job.run(send(&job, vm, &answers)).await.map(|()| ExportVmResponse {
             is_complete: true,
             ..ExportVmResponse::default()
         });
         let _ = timeout(SILENT, answers.send(last.map_err(Status::from))).await;
-    }));
+    });
     Ok(ReceiverStream::new(answered).boxed())
 }
 
-async fn send(job: &Running, vm: VmId, answers: &Answers<ExportVmResponse>) -> Result<String, ApiError> {
+async fn send(job: &DiskJob, vm: VmId, answers: &Answers<ExportVmResponse>) -> Result<String, ApiError> {
     let disks = disks_of(&job.place)?;
     let sealed = disks.seal(vm, job.id, false).await?;
     let readers = disks.read(&sealed, |_, _| None).await?;
@@ -285,8 +288,10 @@ impl TransferService for Api {
         backend.catch_up().await?;
         let host = host_of_import(&backend, &first)?;
         let messages = stream::iter([first]).chain(input.scan((), |(), message| ready(message.ok())));
-        self.stream_of(host, |mut server| async move { server.import_vm(messages).await })
-            .await
+        self.stream_of(host, |mut server| async move {
+            server.import_vm(backend.forwarded(messages)).await
+        })
+        .await
     }
 
     async fn export_vm(&self, request: Request<ExportVmRequest>) -> Result<Response<Self::ExportVmStream>, Status> {
@@ -299,7 +304,9 @@ impl TransferService for Api {
             Ok::<_, ApiError>((vm, AtHome::of(view, vm)?.host))
         })?;
         let request = ExportVmRequest { id: vm.to_string() };
-        self.stream_of(host, |mut server| async move { server.export_vm(request).await })
-            .await
+        self.stream_of(host, |mut server| async move {
+            server.export_vm(backend.forwarded(request)).await
+        })
+        .await
     }
 }

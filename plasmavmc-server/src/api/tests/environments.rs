@@ -178,7 +178,6 @@ fn written(view: &ClusterView) -> ClusterView {
     ClusterView {
         vms: view.vms.clone(),
         networks: view.networks.clone(),
-        jobs: view.jobs.clone(),
         operations: view.operations.clone(),
         requests: view.requests.clone(),
         environments: view.environments.clone(),
@@ -199,7 +198,11 @@ async fn what_is_declared_is_created_once_and_then_nothing_is_written() {
     request.environment.as_mut().unwrap().networks = vec![private("blue", "")];
     let expected = ["create network blue", "create vm db", "create vm web"];
     assert_eq!(words(&plan(backend, &request).await.unwrap()), expected);
-    assert!(cluster.cache.read(|view| view.vms.is_empty() && view.jobs.is_empty()));
+    assert!(
+        cluster
+            .cache
+            .read(|view| view.vms.is_empty() && view.operations.is_empty())
+    );
     assert_eq!(done(backend, &request).await, expected);
 
     let before = cluster.cache.read(written);
@@ -263,7 +266,11 @@ async fn a_guest_powers_off_before_its_vm_is_deleted_without_its_disks() {
     let mut nothing = shop([]);
     nothing.prune = true;
     assert_eq!(done(backend, &nothing).await, ["delete vm web"]);
-    let is_stop = |view: &ClusterView| view.operations.values().any(|operation| operation.value.kind == STOP);
+    let is_stop = |view: &ClusterView| {
+        view.operations
+            .values()
+            .any(|operation| operation.value.action() == Some(STOP))
+    };
     assert!(cluster.cache.read(is_stop));
 }
 
@@ -285,7 +292,10 @@ async fn a_running_vm_says_what_waits_and_is_restarted_only_if_allowed() {
     assert_eq!(told(&plan(backend, &request).await.unwrap()), (waits, true));
     done(backend, &request).await;
     let restarts = |view: &ClusterView| {
-        let kinds = view.operations.values().map(|operation| operation.value.kind);
+        let kinds = view
+            .operations
+            .values()
+            .filter_map(|operation| operation.value.action());
         kinds
             .filter(|kind| *kind == OperationKind::Restart { force: false })
             .count()
@@ -417,7 +427,11 @@ async fn a_plan_that_cannot_be_carried_out_is_refused_as_a_whole() {
     };
     let refused = apply(backend.clone(), &caller, Arc::new(Guests::default()), other).await;
     check(refused.map(drop), Code::Aborted, "PLAN_CHANGED", "look at the new plan");
-    assert!(cluster.cache.read(|view| view.vms.is_empty() && view.jobs.is_empty()));
+    assert!(
+        cluster
+            .cache
+            .read(|view| view.vms.is_empty() && view.operations.is_empty())
+    );
 }
 
 #[tokio::test(start_paused = true)]

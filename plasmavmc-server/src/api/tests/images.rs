@@ -2,13 +2,13 @@
 
 use api::disk_location::Location;
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::volumes::drop_image;
 use plasmavmc_proto::api;
 use plasmavmc_types::{Image, ImageDigest, ImageName};
 
 use super::updates::change;
 use super::*;
 use crate::api::vms::clone;
-use crate::host_agent::images::drop_image;
 use crate::store::{Key, Transaction, samples};
 
 /// A disk in the pool that every host has.
@@ -196,8 +196,8 @@ fn a_file_is_given_up_with_the_last_image_that_it_is() {
     for image in [&image, &twin] {
         view.put(image.clone().into(), 1);
     }
-    assert_eq!(drop_image(&view, Transaction::new(), &image), Transaction::new());
+    assert_eq!(drop_image(&view, Transaction::new(), &image, 0), Transaction::new());
     view.remove(&Key::Image(image.name));
-    let last = drop_image(&view, Transaction::new(), &twin);
+    let last = drop_image(&view, Transaction::new(), &twin, 0);
     assert_eq!(last.puts[0].key(), Key::DroppedImage(twin.digest));
 }

@@ -147,7 +147,7 @@ async fn the_newest_operations_come_first_in_pages() {
 async fn a_job_is_found_and_called_off_like_an_operation() {
     let cluster = Played::of_hosts(1).await;
     made(&cluster, "web").await;
-    let job = plasmavmc_types::Job {
+    let job = plasmavmc_types::Operation {
         cancel_requested: false,
         ..samples::job()
     };

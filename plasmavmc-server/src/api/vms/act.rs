@@ -106,7 +106,7 @@ async fn begun(backend: &Backend, order: &Order, asked: &Asked) -> Result<Operat
             return Ok((None, first));
         }
         let vm = backend.find_vm(view, &order.vm)?;
-        let write = decide(backend, view, heard, order, id)?;
+        let write = decide(backend, view, heard, order, id)?.requested_by(backend.requester.as_ref());
         Ok((Some(asked.note(write, vm, Some(id))), id))
     });
     begun.await

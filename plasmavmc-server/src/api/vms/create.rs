@@ -127,7 +127,10 @@ impl<'a> Creation<'a> {
             created_at_ms: now_ms,
             ..VmRecordParts::new(self.vm, number, spec)
         })?;
-        Ok(write.create_vm(record).create(operation))
+        Ok(write
+            .create_vm(record)
+            .create(operation)
+            .requested_by(self.backend.requester.as_ref()))
     }
 
     fn number(&mut self, view: &ClusterView, requested: Option<VmNumber>) -> Result<VmNumber, ApiError> {

@@ -124,7 +124,7 @@ pub async fn explain(backend: &Backend, request: api::ExplainVmRequest) -> Resul
             .operations
             .values()
             .map(|operation| &operation.value)
-            .filter(|operation| operation.vm == id)
+            .filter(|operation| operation.vm() == Some(id))
             .collect();
         operations.sort_by_key(|operation| std::cmp::Reverse((operation.created_at_ms, operation.id)));
         Ok(api::ExplainVmResponse {

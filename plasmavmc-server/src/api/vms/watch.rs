@@ -282,7 +282,7 @@ fn touched(changes: &[Change]) -> BTreeSet<VmId> {
     let vm = |change: &Change| match &change.key {
         Key::VmRecord(vm) | Key::Placement(vm) | Key::Status(vm) | Key::Copies(vm) | Key::Migration(vm) => Some(*vm),
         Key::Operation(_) => match change.after.as_ref().or(change.before.as_ref()) {
-            Some(Entry::Operation(_, operation)) => Some(operation.vm),
+            Some(Entry::Operation(_, operation)) => operation.vm(),
             _ => None,
         },
         _ => None,

@@ -299,7 +299,7 @@ impl Disks {
 
 fn needed_tags(view: &ClusterView) -> BTreeSet<String> {
     let open = view
-        .jobs
+        .operations
         .values()
         .filter(|job| !job.value.is_ended())
         .map(|job| job.value.id);

@@ -51,7 +51,7 @@ impl Images {
             }
             let _naming = self.0.files.lock().await;
             // None is removed if this host does not know the latest records.
-            let removable = match unused.is_empty() || self.catch_up().await.is_err() {
+            let removable = match unused.is_empty() || self.0.store.catch_up().await.is_err() {
                 true => BTreeSet::new(),
                 false => &unused & &self.unused(),
             };

@@ -7,13 +7,11 @@ use plasmavmc_core::points::image_job_of;
 use plasmavmc_kvm::argv::Placed;
 use plasmavmc_kvm::image::QemuImg;
 use plasmavmc_storage::import::{Pool, flatten};
-use plasmavmc_types::{Image, VmId};
-use tokio::sync::{OwnedMutexGuard, watch};
-use tokio_util::sync::CancellationToken;
+use plasmavmc_types::VmId;
 
-use super::pull::{KEEP_FREE_BYTES, Pull, PullError, Report, advance, file_error};
+use super::pull::{KEEP_FREE_BYTES, Pull, PullError, advance, file_error};
 use super::{CopyError, Images};
-use crate::failpoint;
+use crate::store::Running;
 
 impl Images {
     /// Fails while a disk of this VM is read, sealed or replaced.
@@ -34,15 +32,13 @@ impl Images {
         })
     }
 
-    /// Returns the image, and the lock that keeps its file until the record is written.
     pub(super) async fn read_disk(
         &self,
+        running: &Running,
         pull: &Pull,
         original: &Original,
-        report: &watch::Sender<Report>,
-        cancel: &CancellationToken,
-    ) -> Result<(Image, OwnedMutexGuard<()>), PullError> {
-        report.send_replace(Report::of("reads the disk"));
+    ) -> Result<String, PullError> {
+        running.reporter.step("reads the disk", 0);
         let (directory, _) = self.room(&pull.pool).await?;
         let (pools, disk) = (Arc::clone(&self.0.pools), original.clone());
         let places = tokio::task::spawn_blocking(move || pools.place(disk.vm, &disk.spec, &disk.made));
@@ -57,11 +53,9 @@ impl Images {
             directory: &directory,
             keep_free_bytes: KEEP_FREE_BYTES,
         };
-        let advance = |progress| advance(report, cancel, progress);
+        let advance = |progress| advance(&running.reporter, progress);
         let converted = flatten(&self.0.qemu_img, &content, pool, advance).await?;
-        let naming = self.naming(cancel).await?;
-        self.refuse_other(pull, converted.digest()).await?;
-        let imported = failpoint::IMPORT.around(converted.publish()).await?;
-        Ok((pull.image(imported, String::new()), naming))
+        let naming = self.0.files.lock().await;
+        self.publish(running, pull, converted, String::new(), naming).await
     }
 }

@@ -13,12 +13,12 @@ mod copy;
 mod disk;
 mod pull;
 
+use crate::store::Store;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use chainfire::kv::Kv;
-use plasmavmc_core::session::Rights;
 use plasmavmc_storage::catalogue::Catalogue;
 use plasmavmc_types::{HostId, ImageName, PoolName};
 use rustls::ClientConfig;
@@ -32,7 +32,7 @@ use crate::store::Cache;
 use crate::task;
 
 pub use copy::CopyError;
-pub use pull::{Download, Pull, PullError, Source, drop_image};
+pub use pull::{Download, Pull, PullError, Source};
 
 /// Files under construction have this prefix, which no image and no volume has.
 const PARTIAL: &str = ".download-";
@@ -44,17 +44,16 @@ pub struct Images(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     host: HostId,
-    kv: Arc<dyn Kv>,
+    store: Store,
     cache: Cache,
     pools: Arc<Pools>,
     storage: Storage,
     qemu_img: PathBuf,
-    rights: watch::Receiver<Rights>,
     catalogue: Catalogue,
     tls: Arc<ClientConfig>,
     copies: copy::Copies,
-    /// The images that this process pulls.
-    pulling: parking_lot::Mutex<BTreeSet<ImageName>>,
+    /// The images that this process downloads.
+    pulling: watch::Sender<BTreeSet<ImageName>>,
     /// Held while an image gets its name in a pool and its record, and while dropped ones are removed: an image that is
     /// pulled again must not be removed at the same time.
     files: Arc<Mutex<()>>,
@@ -71,7 +70,6 @@ pub struct Parts {
     pub pools: Arc<Pools>,
     pub storage: Storage,
     pub qemu_img: PathBuf,
-    pub rights: watch::Receiver<Rights>,
     pub catalogue: Catalogue,
     /// For connections to other servers.
     pub tls: Arc<ClientConfig>,
@@ -83,12 +81,11 @@ impl Images {
         let tasks = TaskTracker::new();
         let images = Self(Arc::new(Inner {
             host: parts.host,
-            kv: parts.kv,
+            store: Store::new(parts.kv, parts.cache.clone()),
             cache: parts.cache,
             pools: parts.pools,
             storage: parts.storage,
             qemu_img: parts.qemu_img,
-            rights: parts.rights,
             catalogue: parts.catalogue,
             tls: parts.tls,
             copies: copy::Copies::default(),
@@ -98,7 +95,6 @@ impl Images {
             stop: parts.stop,
         }));
         tasks.spawn(task::boxed(images.clone().keep_clean()));
-        tasks.spawn(task::boxed(images.clone().end_left()));
         images
     }
 

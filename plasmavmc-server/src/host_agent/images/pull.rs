@@ -1,25 +1,23 @@
-//! Gets images from outside, or from a disk of a VM. Each pull is a job that clients can follow.
+//! Gets images from outside, or from a disk of a VM. Each pull is an operation.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use chainfire::kv::Consistency;
+use futures::TryFutureExt;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::originals::Original;
-use plasmavmc_core::view::{ClusterView, Stored};
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::volumes::{announce_image, drop_image};
 use plasmavmc_kvm::refused::Refused;
 use plasmavmc_storage::fetch::{self, Checksum, FetchError};
-use plasmavmc_storage::import::{ImportError, Imported, Pool, SourceFormat, import};
-use plasmavmc_types::{
-    Image, ImageDigest, ImageName, Job, OperationId, OperationState, PoolName, Progress, Task, UserName,
-};
+use plasmavmc_storage::import::{Converted, ImportError, Imported, Pool, SourceFormat, import};
+use plasmavmc_types::{Image, ImageDigest, ImageName, OperationError, PoolName, Progress, Task, UserName};
 use sha2::{Digest, Sha256};
 use tokio::io::AsyncWriteExt;
-use tokio::sync::{OwnedMutexGuard, watch};
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tokio::sync::MutexGuard;
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -29,16 +27,10 @@ use crate::clock::wall_ms;
 use crate::failpoint;
 use crate::host_agent::identity::PoolError;
 use crate::host_agent::storage::Silence;
-use crate::store::{DroppedImage, Entry, Key, Transaction, WriteError, commit, row};
-use crate::task;
+use crate::store::{Key, Reporter, Running, StoreError, Transaction};
 
-/// How often the progress is written down.
-const NOTE_EVERY: Duration = Duration::from_secs(1);
-/// How often to look for jobs that nobody runs.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
-const TRIES: u32 = 8;
-/// How long a pull waits for the session of its host.
-const SESSION_WITHIN: Duration = Duration::from_secs(10);
+/// How often a download checks the free space of its pool.
+const ROOM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// An upload checks the free space of its pool after so many bytes.
 const CHECK_ROOM_BYTES: u64 = 4 << 20;
 /// Free space that a pull leaves in a pool.
@@ -139,8 +131,6 @@ pub enum PullError {
     UnderWay(ImageName),
     #[error("there is another image {0} already: choose another name, or replace it with --replace")]
     Taken(ImageName),
-    #[error("this host has no open session: try again in a moment, or ask another server")]
-    NoSession,
     #[error("{0}: try again when it answers, or name another pool")]
     Silent(#[from] Silence),
     #[error(transparent)]
@@ -156,13 +146,15 @@ pub enum PullError {
     #[error("the file has checksum {found}, not {expected}: it is damaged, or another file")]
     Checksum { expected: Checksum, found: Checksum },
     #[error("its record cannot be written")]
-    Write(#[from] WriteError),
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Operation(#[from] OperationError),
 }
 
 impl PullError {
-    fn state(&self) -> OperationState {
+    fn to_operation_error(&self) -> OperationError {
         let (code, reason) = match self {
-            Self::Fetch(FetchError::Stopped) | Self::Import(ImportError::Stopped) => return OperationState::Cancelled,
+            Self::Operation(error) => return error.clone(),
             Self::Fetch(FetchError::WrongChecksum { .. }) => (Code::FailedPrecondition, "WRONG_CHECKSUM"),
             Self::Fetch(_) => (Code::Unavailable, "NOT_DOWNLOADED"),
             Self::Import(_) => (Code::FailedPrecondition, "IMAGE_REFUSED"),
@@ -170,47 +162,39 @@ impl PullError {
             Self::Taken(_) => (Code::FailedPrecondition, "NAME_TAKEN"),
             _ => (Code::Aborted, "NOT_PULLED"),
         };
-        OperationState::Failed(code.error(reason, chain(self)))
+        code.error(reason, chain(self))
     }
 }
 
-/// What a pull does now.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Report {
-    step: String,
-    progress: Progress,
-}
-
-impl Report {
-    pub(super) fn of(step: &str) -> Self {
-        Self {
-            step: step.to_owned(),
-            progress: Progress::default(),
-        }
-    }
-}
-
-/// The right to pull an image. Two pulls would write the same partial file.
+/// The right to write the partial file of an image. The thread of a cancelled download keeps it until it has ended.
 struct Turn {
     images: Images,
     image: ImageName,
 }
 
 impl Turn {
-    fn take(images: &Images, image: &ImageName) -> Result<Self, PullError> {
-        if !images.0.pulling.lock().insert(image.clone()) {
-            return Err(PullError::UnderWay(image.clone()));
+    async fn take(images: &Images, image: &ImageName) -> Self {
+        let mut changes = images.0.pulling.subscribe();
+        while !images
+            .0
+            .pulling
+            .send_if_modified(|pulling| pulling.insert(image.clone()))
+        {
+            changes.changed().await.expect("the sender is part of the images");
         }
-        Ok(Self {
+        Self {
             images: images.clone(),
             image: image.clone(),
-        })
+        }
     }
 }
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        self.images.0.pulling.lock().remove(&self.image);
+        self.images
+            .0
+            .pulling
+            .send_if_modified(|pulling| pulling.remove(&self.image));
     }
 }
 
@@ -313,237 +297,70 @@ impl Images {
         })
     }
 
-    /// Starts to pull an image, and returns the job.
-    pub async fn begin(&self, pull: Pull) -> Result<Job, PullError> {
-        // A host opens its session a moment after the cluster was founded, and people paste both commands at once.
-        let mut rights = self.0.rights.clone();
-        let opening = async { rights.wait_for(|rights| rights.session.is_some()).await.ok()?.session };
-        let opened = timeout(SESSION_WITHIN, opening).await.ok().flatten();
-        let session = opened.ok_or(PullError::NoSession)?;
-        if !self.has_pool(&pull.pool) {
-            return Err(PullError::NoPool(pull.pool));
-        }
-        let turn = Turn::take(self, &pull.image)?;
-        let now_ms = wall_ms();
-        let job = Job {
-            id: OperationId::from_uuid(Uuid::new_v4()),
-            task: pull.task(),
-            state: OperationState::Running,
-            step: String::new(),
-            progress: Progress::default(),
-            created_at_ms: now_ms,
-            updated_at_ms: now_ms,
-            cancel_requested: false,
-            host: self.0.host,
-            epoch: session.epoch,
-        };
-        let mut write = Transaction::new().create(job.clone());
-        if let Source::Disk { original, .. } = &pull.source {
-            // It is still off.
-            write = write.expect(Key::VmRecord(original.vm), original.revision);
-        }
-        let committed = failpoint::PULL.around(commit(&*self.0.kv, write)).await?;
-        let stored = Stored::new(job.clone(), committed.revision);
-        let images = self.clone();
-        self.0.tasks.spawn(task::boxed(async move {
-            let _turn = turn;
-            tokio::select! {
-                // The next process of this server ends the job.
-                () = images.0.stop.cancelled() => {}
-                () = images.run(stored, pull) => {}
-            }
-        }));
-        Ok(job)
+    /// Carries out the operation that was stored for a pull.
+    pub async fn run(self, running: Running, pull: Pull) {
+        let work = self.pull(&running, &pull).map_err(|error| error.to_operation_error());
+        // The record of the operation has the outcome.
+        let _ = running.run(work).await;
     }
 
-    async fn run(&self, mut job: Stored<Job>, pull: Pull) {
-        let (report, seen) = watch::channel(Report::default());
-        // The download has a thread of its own, which ends when this is cancelled.
-        let cancel = CancellationToken::new();
-        let _ends = cancel.clone().drop_guard();
-        let mut work = pin!(self.pull(&pull, report, cancel.clone()));
-        let mut every = interval(NOTE_EVERY);
-        every.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let outcome = loop {
-            tokio::select! {
-                outcome = &mut work => break outcome,
-                _ = every.tick() => {}
-            }
-            let Report { step, progress } = seen.borrow().clone();
-            let is_news = step != job.value.step || progress != job.value.progress;
-            let next = |job: &Job| Job {
-                step: step.clone(),
-                progress,
-                ..job.clone()
-            };
-            if is_news && let Err(error) = self.note(&mut job, |_, write| Ok(write), next).await {
-                tracing::debug!(%error, "the progress of a pull is not written down");
-            }
-            // The controller ends the job if this host loses its session.
-            let is_over = |job: &Stored<Job>| job.value.cancel_requested || job.value.is_ended();
-            if self
-                .0
-                .cache
-                .read(|view| view.jobs.get(&job.value.id).is_some_and(is_over))
-            {
-                cancel.cancel();
-            }
-        };
-        let (ended, left) = match outcome {
-            Ok((image, _naming)) => (self.record(&mut job, &pull, &image).await, Some(image)),
-            Err(error) => (Err(error), None),
-        };
-        if let Err(error) = ended {
-            tracing::warn!(image = %pull.image, "not pulled: {}", chain(&error));
-            self.end(&mut job, &error.state(), left.as_ref()).await;
-        }
-    }
-
-    /// Ends the jobs of this host that nobody runs: an earlier process of this server began them, or their end could
-    /// not be written.
-    pub(super) async fn end_left(self) {
-        let mut every = interval(LOOK_EVERY);
-        every.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let why = "its server stopped during it, or lost contact at its end: ask for it again, and it goes on";
-        let state = OperationState::Failed(Code::Aborted.error("HOST_LOST", why));
-        loop {
-            tokio::select! {
-                () = self.0.stop.cancelled() => return,
-                _ = every.tick() => {}
-            }
-            let left: Vec<Stored<Job>> = self.0.cache.read(|view| {
-                let pulling = self.0.pulling.lock();
-                let open = view.jobs.values().filter(|job| !job.value.is_ended());
-                let own = open.filter(|job| job.value.host == self.0.host);
-                let is_left = |image: &ImageName| !pulling.contains(image);
-                own.filter(|job| job.value.task.image().is_some_and(is_left))
-                    .cloned()
-                    .collect()
-            });
-            for mut job in left {
-                self.end(&mut job, &state, None).await;
-            }
-        }
-    }
-
-    /// `left` has a file in the pool, and got no record.
-    async fn end(&self, job: &mut Stored<Job>, state: &OperationState, left: Option<&Image>) {
-        let ended = |job: &Job| Job {
-            state: state.clone(),
-            ..job.clone()
-        };
-        let dropped = |view: &ClusterView, write| match left {
-            Some(image) => Ok(drop_image(view, write, image)),
-            None => Ok(write),
-        };
-        if let Err(error) = self.note(job, dropped, ended).await {
-            tracing::debug!(%error, "the end of a pull is not written down");
-        }
-    }
-
-    /// Writes the next version of a job, together with what `add` adds. A client may have changed the job meanwhile.
-    async fn note(
-        &self,
-        job: &mut Stored<Job>,
-        add: impl Fn(&ClusterView, Transaction) -> Result<Transaction, PullError>,
-        next: impl Fn(&Job) -> Job,
-    ) -> Result<(), PullError> {
-        for _ in 0..TRIES {
-            let changed = Job {
-                updated_at_ms: wall_ms(),
-                ..next(&job.value)
-            };
-            let write = Transaction::new()
-                .expect(Key::Job(changed.id), job.revision)
-                .put(changed.clone());
-            let write = self.0.cache.read(|view| add(view, write))?;
-            match commit(&*self.0.kv, write).await {
-                Ok(committed) => {
-                    *job = Stored::new(changed, committed.revision);
-                    return Ok(());
-                }
-                Err(WriteError::Raced) => self.read_again(job).await?,
-                Err(error) => return Err(error.into()),
-            }
-        }
-        Err(WriteError::Raced.into())
-    }
-
-    async fn read_again(&self, job: &mut Stored<Job>) -> Result<(), PullError> {
-        self.catch_up().await?;
-        let found = self.0.cache.read(|view| view.jobs.get(&job.value.id).cloned());
-        // The controller ends it if this host loses its session.
-        *job = found
-            .filter(|found| !found.value.is_ended())
-            .ok_or(PullError::NoSession)?;
-        Ok(())
-    }
-
-    /// Returns the image, and the lock that keeps its file until the record is written.
-    async fn pull(
-        &self,
-        pull: &Pull,
-        report: watch::Sender<Report>,
-        cancel: CancellationToken,
-    ) -> Result<(Image, OwnedMutexGuard<()>), PullError> {
+    async fn pull(&self, running: &Running, pull: &Pull) -> Result<String, PullError> {
         let (path, published) = match &pull.source {
             Source::Sent { file, .. } => (file.0.clone(), String::new()),
-            Source::Disk { original, .. } => return self.read_disk(pull, original, &report, &cancel).await,
-            Source::Url(wanted) => self.obtain(pull, wanted.clone(), &report, &cancel).await?,
+            Source::Disk { original, .. } => return self.read_disk(running, pull, original).await,
+            Source::Url(wanted) => self.obtain(pull, wanted.clone(), &running.reporter).await?,
         };
-        report.send_replace(Report::of("checks and converts it"));
-        let naming = self.naming(&cancel).await?;
+        running.reporter.step("checks and converts it", 0);
+        let naming = self.0.files.lock().await;
         let (directory, _) = self.room(&pull.pool).await?;
         let pool = Pool {
             directory: &directory,
             keep_free_bytes: KEEP_FREE_BYTES,
         };
-        let advance = |progress| advance(&report, &cancel, progress);
+        let advance = |progress| advance(&running.reporter, progress);
         let converted = import(&self.0.qemu_img, &path, pull.format, pool, advance).await?;
-        self.refuse_other(pull, converted.digest()).await?;
-        let imported = failpoint::IMPORT.around(converted.publish()).await?;
-        // What was downloaded is not needed any more. If this fails, the cleaner removes it later.
+        // The source is not needed any more. If this fails, the cleaner removes it later.
         let _ = tokio::fs::remove_file(&path).await;
-        Ok((pull.image(imported, published), naming))
+        self.publish(running, pull, converted, published, naming).await
     }
 
-    /// Refuses to replace an image unasked, before its file gets a name.
-    pub(super) async fn refuse_other(&self, pull: &Pull, digest: ImageDigest) -> Result<(), PullError> {
-        if pull.replaces {
-            return Ok(());
-        }
-        self.catch_up().await?;
-        self.0.cache.read(|view| pull.refuse_other(view, digest))
-    }
-
-    /// The lock for giving an image its name. An import has it for as long as it converts.
-    pub(super) async fn naming(&self, cancel: &CancellationToken) -> Result<OwnedMutexGuard<()>, PullError> {
-        tokio::select! {
-            naming = Arc::clone(&self.0.files).lock_owned() => Ok(naming),
-            () = cancel.cancelled() => Err(ImportError::Stopped.into()),
-        }
+    /// Gives a converted image its name in the pool, and writes its record together with the end of the operation.
+    pub(super) async fn publish(
+        &self,
+        running: &Running,
+        pull: &Pull,
+        converted: Converted,
+        published: String,
+        _naming: MutexGuard<'_, ()>,
+    ) -> Result<String, PullError> {
+        let digest = converted.digest();
+        let announce = |view: &ClusterView| {
+            pull.refuse_other(view, digest)?;
+            Ok(announce_image(view, digest, running.id, wall_ms()))
+        };
+        running.commit::<PullError>(announce).await?;
+        let image = pull.image(failpoint::IMPORT.around(converted.publish()).await?, published);
+        running
+            .complete(format!("image {} is there", image.name), |view| {
+                put_image(view, Transaction::new(), pull, &image)
+            })
+            .await
     }
 
     /// Downloads a file into the pool. Returns its path, and the publisher's checksum.
-    async fn obtain(
-        &self,
-        pull: &Pull,
-        wanted: Download,
-        report: &watch::Sender<Report>,
-        cancel: &CancellationToken,
-    ) -> Result<(PathBuf, String), PullError> {
-        report.send_replace(Report::of("downloads it"));
+    async fn obtain(&self, pull: &Pull, wanted: Download, report: &Reporter) -> Result<(PathBuf, String), PullError> {
+        report.step("downloads it", 0);
+        let turn = Turn::take(self, &pull.image).await;
         let (directory, room_bytes) = self.room(&pull.pool).await?;
         let path = directory.join(self.partial(pull.image.as_str()));
         // An earlier download may have left a part, which takes no more room.
         let part = tokio::fs::metadata(&path).await;
         let max_bytes = room_bytes + part.map_or(0, |part| part.len());
         tokio::select! {
-            downloaded = download(wanted, path.clone(), max_bytes, report.clone(), cancel.clone()) => {
+            downloaded = download(wanted, path.clone(), max_bytes, report.clone(), turn) => {
                 Ok((path, downloaded?))
             }
             full = self.runs_full(&pull.pool) => {
-                cancel.cancel();
                 // If this fails, the cleaner removes it later.
                 let _ = tokio::fs::remove_file(&path).await;
                 Err(full)
@@ -554,7 +371,7 @@ impl Images {
     /// Returns when the guests need the space of a pool that is left.
     async fn runs_full(&self, pool: &PoolName) -> PullError {
         loop {
-            sleep(NOTE_EVERY).await;
+            sleep(ROOM_CHECK_INTERVAL).await;
             if let Ok((pool, 0)) = self.room(pool).await {
                 return ImportError::NoRoom { pool }.into();
             }
@@ -575,25 +392,6 @@ impl Images {
         }
         Ok((place.directory, space.free_bytes.saturating_sub(KEEP_FREE_BYTES)))
     }
-
-    /// Writes the record of an image together with the end of its job. An image of that name that was there is dropped.
-    async fn record(&self, job: &mut Stored<Job>, pull: &Pull, image: &Image) -> Result<(), PullError> {
-        let done = |job: &Job| Job {
-            state: OperationState::Done,
-            step: format!("image {} is there", image.name),
-            ..job.clone()
-        };
-        let put = |view: &ClusterView, write| put_image(view, write, pull, image);
-        failpoint::RECORD.around(self.note(job, put, done)).await
-    }
-
-    /// Waits until the cache shows everything that was written before.
-    pub(super) async fn catch_up(&self) -> Result<(), PullError> {
-        let answer = self.0.kv.get(row(&Key::CONFIG), Consistency::Linearizable).await;
-        let revision = answer.map_err(WriteError::from)?.revision;
-        let reached = self.0.cache.reached(revision, NOTE_EVERY * 5).await;
-        reached.map_err(|_| PullError::NoSession)
-    }
 }
 
 /// Another host may have got an image of this name since the pull began, so this checks again what it replaces.
@@ -608,34 +406,14 @@ fn put_image(view: &ClusterView, write: Transaction, pull: &Pull, image: &Image)
         write = write.expect(key.clone(), dropped.revision).delete(key);
     }
     Ok(match known.filter(|known| known.value.digest != image.digest) {
-        Some(known) => drop_image(view, write, &known.value),
+        Some(known) => drop_image(view, write, &known.value, wall_ms()),
         None => write,
     })
 }
 
-/// Lets the hosts remove an image's file, unless another image is the same file.
-pub fn drop_image(view: &ClusterView, write: Transaction, image: &Image) -> Transaction {
-    let is_same = |other: &Stored<Image>| other.value.digest == image.digest && other.value.name != image.name;
-    if view.images.values().any(is_same) {
-        return write;
-    }
-    let key = Key::DroppedImage(image.digest);
-    let dropped = DroppedImage { at_ms: wall_ms() };
-    write
-        .expect_seen(key, view.dropped_images.get(&image.digest))
-        .put(Entry::DroppedImage(image.digest, dropped))
-}
-
-pub(super) fn advance(
-    report: &watch::Sender<Report>,
-    cancel: &CancellationToken,
-    progress: Progress,
-) -> ControlFlow<()> {
-    report.send_modify(|report| report.progress = progress);
-    match cancel.is_cancelled() {
-        true => ControlFlow::Break(()),
-        false => ControlFlow::Continue(()),
-    }
+pub(super) fn advance(report: &Reporter, progress: Progress) -> ControlFlow<()> {
+    report.set_progress(progress);
+    ControlFlow::Continue(())
 }
 
 /// Downloads on a thread of its own, and returns the publisher's checksum.
@@ -643,11 +421,14 @@ async fn download(
     wanted: Download,
     into: PathBuf,
     max_bytes: u64,
-    report: watch::Sender<Report>,
-    cancel: CancellationToken,
+    report: Reporter,
+    turn: Turn,
 ) -> Result<String, PullError> {
+    let dropped = CancellationToken::new();
+    let _stops_thread = dropped.clone().drop_guard();
     let path = into.clone();
     let downloads = tokio::task::spawn_blocking(move || {
+        let _turn = turn;
         let list = wanted.checksums.as_deref();
         let published = list
             .map(|list| fetch::published_checksum(list, &wanted.url))
@@ -658,7 +439,13 @@ async fn download(
             checksum: checksum.as_ref(),
             max_bytes,
         };
-        fetch::fetch(wanted, &into, &|progress| advance(&report, &cancel, progress))?;
+        fetch::fetch(wanted, &into, &|progress| {
+            if dropped.is_cancelled() {
+                ControlFlow::Break(())
+            } else {
+                advance(&report, progress)
+            }
+        })?;
         Ok::<_, FetchError>(checksum.map(|checksum| checksum.to_string()).unwrap_or_default())
     });
     let downloaded = downloads.await.map_err(|stopped| file_error(&path, stopped.into()))?;
@@ -668,7 +455,7 @@ async fn download(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::samples;
+    use crate::store::{Entry, samples};
 
     #[test]
     fn an_image_that_came_from_elsewhere_meanwhile_is_replaced_only_if_that_was_asked_for() {

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use chainfire::kv::Kv;
 use chainfire::kv::memory::MemoryKv;
-use plasmavmc_core::session::Rights;
 use plasmavmc_core::view::{ClusterView, Stored, revision_of};
 use plasmavmc_identity::{Authority, connects_to};
 use plasmavmc_kvm::accel::Wanted;
@@ -17,11 +16,10 @@ use plasmavmc_kvm::qemu::Qemu;
 use plasmavmc_storage::catalogue::Catalogue;
 use plasmavmc_types::{
     AgentPolicy, HostId, HostName, HostRecord, ObservedState, Operation, OperationId, OperationKind, OperationState,
-    Placement, PoolName, VmId, VmName, VmNumber, VmRecord, VmSpec, VmSpecFields, VmStatus,
+    Placement, PoolName, Progress, Task, VmId, VmName, VmNumber, VmRecord, VmSpec, VmSpecFields, VmStatus,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use rustls::ClientConfig;
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -187,7 +185,6 @@ impl Place {
         let directory = config.state.join("networks");
         let (networks, _) = Networks::start(self.host, self.cache.clone(), directory, self.stop.clone());
         let pools = Arc::new(Pools::new(config.pools.clone(), &config.state));
-        let (_, rights) = watch::channel(Rights::default());
         let images = Images::start(images::Parts {
             host: self.host,
             kv: Arc::clone(&self.kv),
@@ -195,7 +192,6 @@ impl Place {
             pools: Arc::clone(&pools),
             storage: Storage::default(),
             qemu_img: "qemu-img".into(),
-            rights,
             catalogue: Catalogue::load(None).unwrap(),
             tls: tls(),
             stop: self.stop.clone(),
@@ -257,9 +253,13 @@ impl Place {
         let now_ms = wall_ms();
         Operation {
             id: OperationId::from_uuid(Uuid::new_v4()),
-            kind,
-            vm,
-            vm_name: VmName::new("some").unwrap(),
+            task: Task::Lifecycle {
+                kind,
+                vm,
+                name: VmName::new("some").unwrap(),
+            },
+            requester: None,
+            progress: Progress::default(),
             state: OperationState::Pending,
             step: String::new(),
             created_at_ms: now_ms,

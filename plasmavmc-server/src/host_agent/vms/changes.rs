@@ -30,7 +30,7 @@ impl Vms {
                 Key::Operation(_) => {
                     if let Some(Changed::Operation(_, before, after)) = change.told() {
                         let operations = before.into_iter().chain(after);
-                        self.dirty.extend(operations.map(|operation| operation.vm));
+                        self.dirty.extend(operations.filter_map(|operation| operation.vm()));
                     }
                 }
                 Key::Session(host) if *host == self.parts.host => self.mark_all(),

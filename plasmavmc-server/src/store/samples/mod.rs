@@ -104,9 +104,13 @@ pub fn decision(at_ms: u64) -> Decision {
 pub fn operation(n: u128) -> Operation {
     Operation {
         id: OperationId::from_uuid(uuid(n)),
-        kind: OperationKind::Stop { force: true },
-        vm: vm_id(1),
-        vm_name: VmName::new("vm-1").unwrap(),
+        task: Task::Lifecycle {
+            kind: OperationKind::Stop { force: true },
+            vm: vm_id(1),
+            name: VmName::new("vm-1").unwrap(),
+        },
+        requester: None,
+        progress: Progress::default(),
         state: OperationState::Failed(OperationError {
             code: 9,
             reason: "AGENT_SILENT".to_owned(),
@@ -158,8 +162,8 @@ pub fn kept_disks() -> KeptDisks {
     }
 }
 
-pub fn job() -> Job {
-    Job {
+pub fn job() -> Operation {
+    Operation {
         id: OperationId::from_uuid(uuid(6)),
         task: Task::PullImage {
             image: image().name,
@@ -175,8 +179,10 @@ pub fn job() -> Job {
         created_at_ms: 1_700_000_000_001,
         updated_at_ms: 1_700_000_000_002,
         cancel_requested: true,
-        host: host_id(2),
-        epoch: Epoch::from_raw(3),
+        runner: Some((host_id(2), Epoch::from_raw(3))),
+        deadline_ms: 0,
+        requester: None,
+        steps: Vec::new(),
     }
 }
 
@@ -484,7 +490,13 @@ pub fn one_of_each() -> Vec<Entry> {
         Entry::Address("private/10.90.1.10".parse().unwrap(), vm),
         Entry::ExposedPort(NonZeroU16::new(8080).unwrap(), vm),
         image().into(),
-        Entry::DroppedImage(ImageDigest::new([0xb8; 32]), DroppedImage { at_ms: 17 }),
+        Entry::DroppedImage(
+            ImageDigest::new([0xb8; 32]),
+            DroppedImage {
+                at_ms: 17,
+                unless_added_by: None,
+            },
+        ),
         Entry::KeptDisks(vm_id(3), kept_disks()),
         job().into(),
         Entry::Request(RequestId::new("r-1").unwrap(), request()),

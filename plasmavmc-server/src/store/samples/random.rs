@@ -351,9 +351,9 @@ prop_compose! {
     ) -> Operation {
         Operation {
             id: OperationId::from_uuid(id),
-            kind,
-            vm: VmId::from_uuid(vm),
-            vm_name: VmName::new(vm_name).unwrap(),
+            task: Task::Lifecycle { kind, vm: VmId::from_uuid(vm), name: VmName::new(vm_name).unwrap() },
+            requester: None,
+            progress: Progress::default(),
             state,
             step,
             created_at_ms,
@@ -374,8 +374,8 @@ prop_compose! {
         step in ".{0,50}",
         (done_bytes, total_bytes) in any::<(u64, u64)>(),
         (created_at_ms, updated_at_ms, cancel_requested) in any::<(u64, u64, bool)>(),
-    ) -> Job {
-        Job {
+    ) -> Operation {
+        Operation {
             id: OperationId::from_uuid(id),
             task: match (PoolName::new(pool).unwrap(), vm.map(VmId::from_uuid)) {
                 (pool, Some(vm)) => Task::CreateImage { image, source, pool, vm },
@@ -387,8 +387,10 @@ prop_compose! {
             created_at_ms,
             updated_at_ms,
             cancel_requested,
-            host: HostId::from_uuid(host),
-            epoch: Epoch::from_raw(epoch),
+            runner: Some((HostId::from_uuid(host), Epoch::from_raw(epoch))),
+            deadline_ms: updated_at_ms,
+            requester: None,
+            steps: Vec::new(),
         }
     }
 }

@@ -268,13 +268,16 @@ impl World {
         if known.is_some_and(|known| known.value.is_ended()) {
             self.violated("operations end once", format!("{operation:?}"));
         }
-        let status = before.vms.get(&operation.vm).and_then(|vm| vm.status.as_ref());
-        match (operation.kind, &operation.state) {
+        let Some((vm, kind)) = operation.lifecycle() else {
+            return;
+        };
+        let status = before.vms.get(&vm).and_then(|vm| vm.status.as_ref());
+        match (kind, &operation.state) {
             (OperationKind::Pause, OperationState::Done) => {
-                let paused = status.map(|status| (operation.vm, status.value.attempt));
+                let paused = status.map(|status| (vm, status.value.attempt));
                 self.check.paused.extend(paused);
             }
-            (OperationKind::Resume | OperationKind::Reset, _) => drop(self.check.paused.remove(&operation.vm)),
+            (OperationKind::Resume | OperationKind::Reset, _) => drop(self.check.paused.remove(&vm)),
             _ => {}
         }
     }

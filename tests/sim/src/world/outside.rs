@@ -2,8 +2,8 @@
 
 mod words;
 
-use plasmavmc_core::cancel::cancel;
 use plasmavmc_core::lifecycle::{admit, admit_delete};
+use plasmavmc_core::operations::cancel::cancel;
 use plasmavmc_core::stored::{Entry, Key};
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::ClusterView;

@@ -9,16 +9,15 @@ use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::visible::{self, is_off};
 use plasmavmc_proto::api::apply_environment_response::State;
 use plasmavmc_proto::api::{self, UpdateVmRequest};
-use plasmavmc_types::{OperationError, OperationId, OperationKind, OperationState, VmId};
+use plasmavmc_types::{Operation, OperationId, OperationKind, OperationState, VmId};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
-use tonic_types::{ErrorDetails, StatusExt};
 
 use super::Run;
 use crate::api::caller::Caller;
 use crate::api::environments::plan::{ChangedVm, GoneVm, NewVm, Power, Work};
 use crate::api::environments::progress::error_of;
-use crate::api::error::{ApiError, DOMAIN};
+use crate::api::error::ApiError;
 use crate::api::requests::Asked;
 use crate::api::vms::act::{Order, act};
 use crate::api::vms::{create, update};
@@ -32,11 +31,8 @@ const TRY_AGAIN: Duration = Duration::from_secs(1);
 const CALL_WITHIN: Duration = Duration::from_secs(60);
 /// How often to look why a VM does not start, while its operation says nothing.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// The controller ends operations on VMs much sooner.
-const OPERATION_WITHIN: Duration = Duration::from_secs(1800);
 /// How long a restart waits for the VMs that its VM needs.
 const NEEDED_WITHIN: Duration = Duration::from_secs(600);
-const PULL_WITHIN: Duration = Duration::from_secs(24 * 3600);
 
 /// Whether the same call may succeed in a moment. Its request id sees to it that it counts once.
 fn may_pass(error: &ApiError) -> bool {
@@ -63,19 +59,15 @@ fn is_unwilling(status: &Status) -> bool {
     }
 }
 
-fn status_of(error: &OperationError) -> Status {
-    let code = i32::try_from(error.code).map_or(Code::Unknown, Code::from_i32);
-    let details = ErrorDetails::with_error_info(error.reason.as_str(), DOMAIN, std::collections::HashMap::new());
-    Status::with_error_details(code, error.message.as_str(), details)
-}
-
 impl Run {
     pub(super) async fn carry_out(&self, at: usize, work: &Work) -> Result<String, Status> {
         let backend = &self.backend;
         match work {
             Work::Pull(request) => {
                 let pull = self.outside.pull(request.clone()).await?;
-                return self.follow_pull(at, &pull).await;
+                // Another server may have stored it.
+                backend.catch_up().await?;
+                self.follow(at, pull.id.parse().map_err(ApiError::from)?).await?;
             }
             Work::CreateNetwork(network) => {
                 self.surely(|| networks::create(backend, network.clone())).await?;
@@ -258,9 +250,8 @@ impl Run {
 
     /// Waits for the end of an operation, and tells its steps.
     async fn follow(&self, at: usize, id: OperationId) -> Result<String, Status> {
-        let until = Instant::now() + OPERATION_WITHIN;
         let mut seen = 0;
-        while Instant::now() < until {
+        loop {
             let news = self.backend.wait_for(|view| match view.operations.get(&id) {
                 Some(known) if known.revision <= seen => None,
                 known => Some(known.cloned()),
@@ -275,7 +266,7 @@ impl Run {
                 OperationState::Done => return Ok(known.value.step),
                 OperationState::Failed(_) | OperationState::Cancelled => {
                     let mut ended = known.value;
-                    let why = self.backend.cache.read(|view| failed_start(view, ended.vm));
+                    let why = self.backend.cache.read(|view| failed_start(view, ended.vm()?));
                     if let (OperationState::Failed(error), Some(why)) = (&mut ended.state, why)
                         && !error.message.contains(&why)
                     {
@@ -284,11 +275,20 @@ impl Run {
                     return Err(ApiError::OperationEnded(Box::new(ended)).into());
                 }
                 _ if known.value.step.is_empty() => self.tell_reason(at, id),
-                _ => self.progress.tell(at, State::Running, known.value.step),
+                _ => {
+                    let Operation { step, progress, .. } = known.value;
+                    let percent = progress
+                        .done_bytes
+                        .saturating_mul(100)
+                        .checked_div(progress.total_bytes);
+                    self.progress.tell(
+                        at,
+                        State::Running,
+                        percent.map_or(step.clone(), |percent| format!("{step}: {percent}%")),
+                    );
+                }
             }
         }
-        let step = "its end is not in sight".to_owned();
-        Err(ApiError::StillUnderWay { operation: id, step }.into())
     }
 
     /// Tells what a VM waits for.
@@ -296,43 +296,13 @@ impl Run {
         let reason = self.backend.look(|view, heard| {
             let operation = &view.operations.get(&id)?.value;
             let is_silent = operation.step.is_empty() && !operation.is_ended();
-            is_silent.then(|| visible::vm(view, heard, operation.vm).reason)
+            operation
+                .vm()
+                .filter(|_| is_silent)
+                .map(|vm| visible::vm(view, heard, vm).reason)
         });
         if let Some(reason) = reason {
             self.progress.tell(at, State::Running, reason);
         }
-    }
-
-    async fn follow_pull(&self, at: usize, pull: &api::Operation) -> Result<String, Status> {
-        let id = pull.id.parse::<OperationId>().map_err(ApiError::from)?;
-        // Another server may have written it down.
-        self.backend.catch_up().await?;
-        let until = Instant::now() + PULL_WITHIN;
-        let mut seen = 0;
-        while Instant::now() < until {
-            let news = self.backend.wait_for(|view| match view.jobs.get(&id) {
-                Some(known) if known.revision <= seen => None,
-                known => Some(known.cloned()),
-            });
-            let Ok(news) = timeout(CALL_WITHIN, news).await else {
-                continue;
-            };
-            let known = news?.ok_or_else(|| ApiError::OperationNotFound(id.to_string()))?;
-            seen = known.revision;
-            let job = known.value;
-            let percent = job.progress.done_bytes.saturating_mul(100);
-            let percent = percent.checked_div(job.progress.total_bytes);
-            match &job.state {
-                OperationState::Done => return Ok(String::new()),
-                OperationState::Failed(error) => return Err(status_of(error)),
-                OperationState::Cancelled => return Err(Status::aborted("the download was cancelled")),
-                _ => {
-                    let step = percent.map_or(job.step.clone(), |percent| format!("{}: {percent}%", job.step));
-                    self.progress.tell(at, State::Running, step);
-                }
-            }
-        }
-        let step = "its end is not in sight".to_owned();
-        Err(ApiError::StillUnderWay { operation: id, step }.into())
     }
 }

@@ -37,7 +37,7 @@ async fn a_start_that_has_failed_is_repeated() {
     let host = async {
         let is_start = |view: &ClusterView| {
             let mut operations = view.operations.values();
-            let is_there = operations.any(|operation| operation.value.kind == OperationKind::Start);
+            let is_there = operations.any(|operation| operation.value.action() == Some(OperationKind::Start));
             is_there.then_some(())
         };
         cluster.until("started again", is_start).await;
@@ -297,7 +297,7 @@ async fn a_vm_is_not_stopped_for_a_restart_that_would_have_to_wait() {
     let why = "not restarted, because its next start waits for the agent of VM db";
     assert!(failure.message().contains(why), "{failure}");
     let is_restart = |kind| matches!(kind, OperationKind::Restart { .. });
-    let has_restarted = |view: &ClusterView| view.operations.values().any(|known| is_restart(known.value.kind));
+    let has_restarted = |view: &ClusterView| view.operations.values().any(|known| known.value.is(is_restart));
     assert!(!cluster.cache.read(has_restarted));
 }
 

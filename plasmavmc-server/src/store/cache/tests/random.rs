@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use chainfire::kv::Op;
 use plasmavmc_types::{HostId, ImageName, OperationId, Placement, RequestId, VmName, VmNumber};
 use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
@@ -11,7 +12,6 @@ use super::*;
 use crate::store::cache::replica::Replica;
 use crate::store::samples::*;
 use crate::store::{DecisionId, TheCluster};
-use chainfire::kv::Op;
 
 const CHANGES: usize = 10_000;
 
@@ -79,7 +79,8 @@ impl Dice {
                 Entry::Image(name, self.draw(any_image()))
             }
             16 => {
-                let id = OperationId::from_uuid(uuid(n));
+                // No operation is stored under both prefixes.
+                let id = OperationId::from_uuid(uuid(1000 + n));
                 Entry::Job(id, self.draw(any_job()))
             }
             _ => one_of_each().swap_remove(self.below(Key::KINDS)),

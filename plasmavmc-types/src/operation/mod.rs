@@ -7,11 +7,15 @@
 //! ```
 //! Every operation ends: the component that runs it ends it, and after the deadline the controller does.
 
+mod stored;
+mod task;
+
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Epoch, HostId, OperationId, VmId, VmName};
+pub use self::task::{DiskWork, Progress, RepositoryWork, Task};
+use crate::{Epoch, HostId, OperationId, Role, VmId};
 
 /// What is done to a VM.
 ///
@@ -126,21 +130,30 @@ pub struct OperationStep {
     pub text: String,
 }
 
-/// A task that takes longer than a call.
+/// Who asked for an operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Requester {
+    /// A user, `host NAME`, or `root on NAME`.
+    pub name: String,
+    pub role: Role,
+}
+
+/// The one record for all work that takes longer than a call.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "stored::StoredOperation", into = "stored::StoredOperation")]
 pub struct Operation {
     pub id: OperationId,
-    pub kind: OperationKind,
-    pub vm: VmId,
-    /// The VM's name when the operation began. The VM may be gone by now.
-    pub vm_name: VmName,
+    pub task: Task,
+    /// `None`: the cluster began it by itself.
+    pub requester: Option<Requester>,
     pub state: OperationState,
     /// The current step, for people.
     pub step: String,
+    pub progress: Progress,
     /// Times come from wall clocks. They are for people, and for deadlines of minutes.
     pub created_at_ms: u64,
     pub updated_at_ms: u64,
-    /// After this time the controller ends the operation, even if a host still runs it.
+    /// After this time the controller ends the operation, even if a host still runs it. 0: an earlier version set none.
     pub deadline_ms: u64,
     /// A client asked to cancel it. The component that runs it decides whether that is still possible.
     pub cancel_requested: bool,
@@ -148,11 +161,60 @@ pub struct Operation {
     /// only if the stored data says how.
     pub runner: Option<(HostId, Epoch)>,
     /// The last steps, oldest first, so that people see what took long.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub steps: Vec<OperationStep>,
 }
 
 impl Operation {
+    /// A pending operation that no host has taken.
+    pub fn new(id: OperationId, task: Task, now_ms: u64, timeout_ms: u64) -> Self {
+        Self {
+            id,
+            task,
+            requester: None,
+            state: OperationState::Pending,
+            step: String::new(),
+            progress: Progress::default(),
+            created_at_ms: now_ms,
+            updated_at_ms: now_ms,
+            deadline_ms: now_ms.saturating_add(timeout_ms),
+            cancel_requested: false,
+            runner: None,
+            steps: Vec::new(),
+        }
+    }
+
+    /// The VM and the action, if this is a lifecycle operation.
+    pub const fn lifecycle(&self) -> Option<(VmId, OperationKind)> {
+        match self.task {
+            Task::Lifecycle { vm, kind, .. } => Some((vm, kind)),
+            _ => None,
+        }
+    }
+
+    /// The action, if this is a lifecycle operation.
+    pub fn action(&self) -> Option<OperationKind> {
+        self.lifecycle().map(|(_, kind)| kind)
+    }
+
+    /// Whether this is a lifecycle operation whose action passes the test.
+    pub fn is(&self, test: impl FnOnce(OperationKind) -> bool) -> bool {
+        self.action().is_some_and(test)
+    }
+
+    pub fn vm(&self) -> Option<VmId> {
+        self.task.vm().map(|(vm, _)| vm)
+    }
+
+    /// The host that carries it out.
+    pub fn host(&self) -> Option<HostId> {
+        self.runner.map(|(host, _)| host)
+    }
+
+    /// For people: `backup of VM web`.
+    pub fn title(&self) -> String {
+        format!("{} of {}", self.task.word(), self.task.subject())
+    }
+
     pub fn is_ended(&self) -> bool {
         self.state.is_ended()
     }
@@ -195,6 +257,7 @@ pub struct Decision {
 
 #[cfg(test)]
 mod tests {
+    use crate::VmName;
     use std::collections::BTreeSet;
 
     use uuid::Uuid;
@@ -219,9 +282,13 @@ mod tests {
     fn operation() -> Operation {
         Operation {
             id: OperationId::from_uuid(Uuid::from_u128(1)),
-            kind: OperationKind::Stop { force: false },
-            vm: VmId::from_uuid(Uuid::from_u128(2)),
-            vm_name: VmName::new("web-1").unwrap(),
+            task: Task::Lifecycle {
+                kind: OperationKind::Stop { force: false },
+                vm: VmId::from_uuid(Uuid::from_u128(2)),
+                name: VmName::new("web-1").unwrap(),
+            },
+            requester: None,
+            progress: Progress::default(),
             state: OperationState::Pending,
             step: String::new(),
             created_at_ms: 1,

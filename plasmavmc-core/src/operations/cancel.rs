@@ -1,9 +1,10 @@
-//! Cancels an operation that has not begun yet, or a migration before its commit.
+//! Cancellation. A lifecycle operation can be cancelled until it has begun, a migration until its commit, and any other
+//! operation at any time.
 //!
 //! Must never: leave a VM wanted on after its start was cancelled, so that it starts later without the user's
 //! knowledge.
 
-use plasmavmc_types::{ObservedState, Operation, OperationKind, OperationState, PowerWanted, VmRecord};
+use plasmavmc_types::{ObservedState, Operation, OperationKind, OperationState, PowerWanted, Task, VmRecord};
 
 use crate::code::Code;
 use crate::lifecycle::{Rejection, refusal};
@@ -15,13 +16,22 @@ use crate::view::{Stored, VmView};
 /// Requests the cancellation of an operation; the controller then records that it was cancelled. A VM that was to start
 /// is wanted off from then on.
 pub fn cancel(operation: &Stored<Operation>, vm: Option<&VmView>, now_ms: u64) -> Result<Transaction, Rejection> {
-    let Operation { id, kind, vm_name, .. } = &operation.value;
+    let id = &operation.value.id;
+    let next = Operation {
+        cancel_requested: true,
+        updated_at_ms: now_ms,
+        ..operation.value.clone()
+    };
+    let change = Transaction::new().replace_operation(operation, next);
+    let Task::Lifecycle { vm: vm_id, name, kind } = &operation.value.task else {
+        return Ok(change);
+    };
     let migration = vm.and_then(|vm| vm.migration.as_ref());
     if let Some(migration) = migration.filter(|migration| migration.value.operation == *id) {
         let cancelled = operation
             .value
             .moved(OperationState::Cancelled, "the VM stays where it is", now_ms);
-        return Ok(migration::delete(operation.value.vm, migration).replace_operation(operation, cancelled));
+        return Ok(migration::delete(*vm_id, migration).replace_operation(operation, cancelled));
     }
     let why_not = match operation.value.state {
         _ if *kind == OperationKind::Delete => Some("cannot be taken back".to_owned()),
@@ -31,18 +41,12 @@ pub fn cancel(operation: &Stored<Operation>, vm: Option<&VmView>, now_ms: u64) -
         )),
     };
     if let Some(why_not) = why_not {
-        let message = format!("the {kind} of VM {vm_name} {why_not}");
+        let message = format!("the {kind} of VM {name} {why_not}");
         return Err(Rejection {
             operation: Some(*id),
             ..refusal(Code::FailedPrecondition, "NOT_CANCELLABLE", message)
         });
     }
-    let next = Operation {
-        cancel_requested: true,
-        updated_at_ms: now_ms,
-        ..operation.value.clone()
-    };
-    let change = Transaction::new().replace_operation(operation, next);
     let Some(vm) = vm.filter(|vm| kind.starts_vm() && !has_started(vm)) else {
         return Ok(change);
     };

@@ -1,20 +1,20 @@
-//! Jobs: what one host does for something of the cluster that is not a VM, such as pulling an image.
-//!
-//! ```text
-//!  running --> done
-//!     |------> failed (code, reason, what to do)
-//!     +------> cancelled
-//! ```
-//! The host that starts a job runs it and ends it. If that host's session ends first, the controller does.
+//! What an operation does: its subject and its parameters.
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Epoch, HostId, ImageName, OperationId, OperationState, PoolName, ShortName, VmId, VmName};
+use crate::{ImageName, OperationKind, PoolName, ShortName, VmId, VmName};
 
 /// What is to be done.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Task {
+    /// Changes whether or where a VM runs.
+    Lifecycle {
+        vm: VmId,
+        /// The name when the operation began. The VM may be gone by now.
+        name: VmName,
+        kind: OperationKind,
+    },
     /// Gets an image from outside, and keeps it in a pool of the host.
     PullImage {
         image: ImageName,
@@ -133,6 +133,7 @@ impl Task {
     /// The word for what is done.
     pub const fn word(&self) -> &'static str {
         match self {
+            Self::Lifecycle { kind, .. } => kind.word(),
             Self::PullImage { .. } => "pull",
             Self::CreateImage { .. } => "create",
             Self::ApplyEnvironment { .. } => "apply",
@@ -149,7 +150,15 @@ impl Task {
     pub const fn image(&self) -> Option<&ImageName> {
         match self {
             Self::PullImage { image, .. } | Self::CreateImage { image, .. } => Some(image),
-            Self::ApplyEnvironment { .. } | Self::Disks { .. } | Self::Repository { .. } => None,
+            _ => None,
+        }
+    }
+
+    /// The VM that it is about, if it is about one.
+    pub const fn vm(&self) -> Option<(VmId, &VmName)> {
+        match self {
+            Self::Lifecycle { vm, name, .. } | Self::Disks { vm, name, .. } => Some((*vm, name)),
+            _ => None,
         }
     }
 
@@ -158,45 +167,18 @@ impl Task {
         match self {
             Self::PullImage { image, .. } | Self::CreateImage { image, .. } => format!("image {image}"),
             Self::ApplyEnvironment { environment } => format!("environment {environment}"),
-            Self::Disks { name, .. } => format!("VM {name}"),
+            Self::Lifecycle { name, .. } | Self::Disks { name, .. } => format!("VM {name}"),
             Self::Repository { target, .. } => format!("backup target {target}"),
         }
     }
 }
 
-/// How much of a job is done.
+/// How much of the current step is done.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Progress {
     pub done_bytes: u64,
     /// 0: not known.
     pub total_bytes: u64,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Job {
-    /// Clients follow jobs and the operations on VMs in the same way, so they share their ids.
-    pub id: OperationId,
-    pub task: Task,
-    pub state: OperationState,
-    /// The current step, for people.
-    pub step: String,
-    #[serde(default)]
-    pub progress: Progress,
-    /// Times come from wall clocks and are for people.
-    pub created_at_ms: u64,
-    pub updated_at_ms: u64,
-    /// A client asked to cancel it; the host that runs it does so.
-    #[serde(default)]
-    pub cancel_requested: bool,
-    /// The host that runs it, and the epoch of that host's session.
-    pub host: HostId,
-    pub epoch: Epoch,
-}
-
-impl Job {
-    pub fn is_ended(&self) -> bool {
-        self.state.is_ended()
-    }
 }
 
 #[cfg(test)]

@@ -1,0 +1,217 @@
+//! Long work: which host runs an operation, what happens to it after a crash, and how it ends.
+//!
+//! ```text
+//!   admit --> pending --claim--> running --finish--> done, failed, cancelled
+//! ```
+//! The engine of each host carries these decisions out. Lifecycle operations need no engine: they follow the desired
+//! state of a VM, and `plan` and `reconcile` end them.
+//!
+//! Must never: let a host commit for an operation that it no longer owns; leave an operation open for ever (I8).
+
+pub mod cancel;
+
+use plasmavmc_types::{DiskWork, HostId, Operation, OperationError, OperationId, OperationState, Task};
+
+use crate::code::Code;
+use crate::lifecycle::{Rejection, patience_ms, refusal};
+use crate::points::{self, AtHome};
+use crate::stored::Key;
+use crate::transaction::Transaction;
+use crate::view::{ClusterView, Stored};
+use crate::{backups, environment};
+
+/// The reasons of [`cancelled`] and [`interrupted`].
+pub const CANCELLED: &str = "OPERATION_CANCELLED";
+pub const HOST_LOST: &str = "HOST_LOST";
+
+const HOUR_MS: u64 = 3_600_000;
+/// How long after the deadline the controller leaves it to the host to end an operation.
+const GRACE_MS: u64 = 600_000;
+
+/// How work has ended: what it has achieved, for people, or why it has not.
+pub type Outcome = Result<String, OperationError>;
+
+pub fn cancelled() -> OperationError {
+    Code::Aborted.error(CANCELLED, "the operation was cancelled")
+}
+
+pub fn interrupted() -> OperationError {
+    Code::Aborted.error(
+        HOST_LOST,
+        "the server stopped or lost contact during the operation: try again",
+    )
+}
+
+/// The deadline is the last resort. Steps that stall have much shorter timeouts of their own.
+fn timeout_ms(task: &Task) -> u64 {
+    match task {
+        Task::Lifecycle { kind, .. } => patience_ms(*kind),
+        Task::Disks {
+            work: DiskWork::Snapshot { .. } | DiskWork::Revert { .. },
+            ..
+        } => 24 * HOUR_MS,
+        // Enough for the first backup of 3 TB at 20 Mbit/s.
+        _ => 14 * 24 * HOUR_MS,
+    }
+}
+
+fn overdue(operation: &Operation, now_ms: u64) -> Option<OperationError> {
+    (1..=now_ms).contains(&operation.deadline_ms).then(|| {
+        let hours = operation.deadline_ms.saturating_sub(operation.created_at_ms) / HOUR_MS;
+        Code::DeadlineExceeded.error(
+            "DEADLINE_EXCEEDED",
+            format!("the {} timed out after {hours} hours", operation.title()),
+        )
+    })
+}
+
+/// Stores a new operation for `host`. Work on the disks of an existing VM goes to the host of that VM instead.
+pub fn admit(
+    view: &ClusterView,
+    id: OperationId,
+    task: Task,
+    host: HostId,
+    now_ms: u64,
+) -> Result<Transaction, Rejection> {
+    let (write, host) = match &task {
+        Task::Disks {
+            vm,
+            name,
+            work: DiskWork::Recreate { .. } | DiskWork::Open { .. } | DiskWork::Import,
+        } => {
+            if let Some((other, _)) = points::jobs_of(view, *vm).next() {
+                let message = format!("VM {name} is being created already, by operation {}", other.id);
+                return Err(refusal(Code::Aborted, "OPERATION_IN_PROGRESS", message));
+            }
+            (Transaction::new(), host)
+        }
+        Task::Disks { vm, work, .. } => {
+            let home = AtHome::of(view, *vm)?;
+            home.admit(work)?;
+            // It changes nothing, but of two operations that begin at the same time only one is admitted.
+            (home.edit(|_| ()), home.host)
+        }
+        _ => (Transaction::new(), host),
+    };
+    let runner = view.open_epoch(host).map(|epoch| (host, epoch));
+    if runner.is_none() {
+        let message = format!("host {}, which has to do this, is not in contact", view.host_name(host));
+        return Err(refusal(Code::FailedPrecondition, "HOST_AWAY", message));
+    }
+    let timeout_ms = timeout_ms(&task);
+    Ok(write.create(Operation {
+        runner,
+        ..Operation::new(id, task, now_ms, timeout_ms)
+    }))
+}
+
+/// The host that runs an operation, as long as the session lasts in which it got it.
+fn owner(view: &ClusterView, operation: &Operation) -> Option<HostId> {
+    let (host, epoch) = operation.runner?;
+    (view.open_epoch(host) == Some(epoch)).then_some(host)
+}
+
+/// Returns an operation that is open and belongs to this host.
+pub fn owned(view: &ClusterView, id: OperationId, host: HostId) -> Result<&Stored<Operation>, OperationError> {
+    let stored = view.operations.get(&id);
+    stored
+        .filter(|stored| !stored.value.is_ended() && owner(view, &stored.value) == Some(host))
+        .ok_or_else(interrupted)
+}
+
+/// What the engine of a host does with an operation that its process is not working on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Takeover {
+    Run,
+    /// The work depended on a process or a client connection that is gone.
+    Fail,
+}
+
+pub fn takeover(view: &ClusterView, operation: &Operation, host: HostId) -> Option<Takeover> {
+    let owner = owner(view, operation);
+    match &operation.task {
+        _ if operation.is_ended() => None,
+        Task::Lifecycle { .. } => None,
+        _ if owner != Some(host) => None,
+        Task::Disks {
+            work: DiskWork::Import | DiskWork::Export,
+            ..
+        } => Some(Takeover::Fail),
+        Task::Disks { .. } | Task::Repository { .. } if operation.state == OperationState::Pending => {
+            Some(Takeover::Run)
+        }
+        _ => Some(Takeover::Fail),
+    }
+}
+
+/// Marks an operation as running on this host. `None`: it has ended, or belongs to another host.
+pub fn claim(view: &ClusterView, id: OperationId, host: HostId, now_ms: u64) -> Option<Transaction> {
+    let stored = view.operations.get(&id)?;
+    takeover(view, &stored.value, host)?;
+    let next = Operation {
+        runner: Some((host, view.open_epoch(host)?)),
+        ..stored.value.moved(OperationState::Running, &stored.value.step, now_ms)
+    };
+    Some(Transaction::new().replace_operation(stored, next))
+}
+
+/// Why the work on an operation has to stop now.
+pub fn interruption(operation: &Operation, now_ms: u64) -> Option<OperationError> {
+    operation
+        .cancel_requested
+        .then(cancelled)
+        .or_else(|| overdue(operation, now_ms))
+}
+
+/// Returns the comparison that every commit on behalf of an operation includes.
+pub fn guard(view: &ClusterView, id: OperationId, host: HostId, now_ms: u64) -> Result<Transaction, OperationError> {
+    let stored = owned(view, id, host)?;
+    let guard = Transaction::new().expect(Key::of_operation(&stored.value), stored.revision);
+    interruption(&stored.value, now_ms).map_or(Ok(guard), Err)
+}
+
+/// Why the controller ends an operation in place of its host.
+pub(crate) fn orphaned(view: &ClusterView, operation: &Operation, now_ms: u64) -> Option<OperationError> {
+    match (&operation.task, operation.host()) {
+        _ if operation.is_ended() => None,
+        (Task::Lifecycle { .. }, _) => None,
+        (_, Some(host)) if owner(view, operation).is_none() => {
+            let message = format!("host {} was lost during the operation: try again", view.host_name(host));
+            Some(Code::Aborted.error(HOST_LOST, message))
+        }
+        _ => overdue(operation, now_ms.saturating_sub(GRACE_MS)),
+    }
+}
+
+/// Ends an operation, together with the records that its end affects.
+pub fn finish(view: &ClusterView, stored: &Stored<Operation>, outcome: &Outcome, now_ms: u64) -> Transaction {
+    let operation = &stored.value;
+    let ended = operation.moved(state_after(outcome), outcome.as_deref().unwrap_or_default(), now_ms);
+    let write = match (&operation.task, outcome) {
+        (Task::ApplyEnvironment { environment }, _) => environment::settle(view, environment),
+        // Without a recorded failure, a plan repeats an interrupted backup at once.
+        (task, Err(error)) if error.reason != HOST_LOST => {
+            backups::note_failure(view, task, &error.message, error.reason == "REPOSITORY_DAMAGED", now_ms)
+        }
+        _ => Transaction::new(),
+    };
+    write.replace_operation(stored, ended)
+}
+
+fn state_after(outcome: &Outcome) -> OperationState {
+    match outcome {
+        Ok(_) => OperationState::Done,
+        Err(error) if error.reason == CANCELLED => OperationState::Cancelled,
+        Err(error) => OperationState::Failed(error.clone()),
+    }
+}
+
+/// `None` while the operation is open.
+pub fn outcome(operation: &Operation) -> Option<Outcome> {
+    match &operation.state {
+        OperationState::Pending | OperationState::Running => None,
+        OperationState::Done => Some(Ok(operation.step.clone())),
+        OperationState::Failed(error) => Some(Err(error.clone())),
+        OperationState::Cancelled => Some(Err(cancelled())),
+    }
+}
