@@ -42,7 +42,6 @@ mod manual;
 mod migrations;
 mod network;
 mod ops;
-mod order;
 mod parse;
 mod password;
 mod patch;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use plasmavmc_proto::api::host::Mode;
 use plasmavmc_proto::api::leaving_vm::State;
 use plasmavmc_proto::api::{
-    BalancePlan, GetHostRequest, Host, LeavingVm, ListHostsRequest, ListOperationsRequest, MigrateVmRequest,
+    BalanceHostsRequest, BalancePlan, GetHostRequest, Host, LeavingVm, ListHostsRequest, ListOperationsRequest,
     PlanBalanceRequest, SetBalancingRequest,
 };
 
@@ -73,20 +73,6 @@ async fn outcome(context: &Context, vm: &str) -> Option<String> {
     Some(ended.map_or_else(|failure| failure.to_string(), |it| format!("{vm}: {}", it.step)))
 }
 
-/// Migrates one of several VMs, and says so.
-pub async fn migrate(context: &Context, vm: &str, host: &str) -> Result<(), Failure> {
-    let request = MigrateVmRequest {
-        id: vm.to_owned(),
-        host: host.to_owned(),
-        request_id: context.request_id_for(vm),
-        ..MigrateVmRequest::default()
-    };
-    let operation = context.client.ask(&format!("migrate {vm}"), request).await?;
-    let step = progress::to_end(context, operation).await?.step;
-    context.screen.note(&format!("{vm}: {step}"));
-    Ok(())
-}
-
 pub async fn balance(context: &Context, apply: bool, per_hour: Option<u32>) -> Result<(), Failure> {
     let (client, screen) = (&context.client, &context.screen);
     let plan: BalancePlan = match per_hour {
@@ -106,14 +92,11 @@ pub async fn balance(context: &Context, apply: bool, per_hour: Option<u32>) -> R
         moves => moves_table(moves, screen.colours),
     })?;
     if apply {
-        let all = async {
-            for next in &plan.moves {
-                migrate(context, &next.vm, &next.to).await?;
-            }
-            Ok(())
+        let request = BalanceHostsRequest {
+            wait: false,
+            request_id: context.request_id(),
         };
-        let remains = "a migration that has begun goes on ('plasmavmc op list'); the other VMs stay where they are";
-        progress::interruptible(context, remains, all).await?;
+        progress::to_end(context, client.ask("balance the hosts", request).await?).await?;
     } else if plan.moves_per_hour > 0 {
         let most = plan.moves_per_hour;
         screen.note(&format!(

@@ -3,16 +3,19 @@
 //! The operation belongs to the cluster. It continues if this command stops waiting, loses its server or is
 //! interrupted, and the command says so.
 
+use std::collections::BTreeSet;
+use std::io::Write;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use plasmavmc_proto::api::{GetOperationRequest, Operation, Progress, operation::State};
+use plasmavmc_proto::api::operation::State;
+use plasmavmc_proto::api::{GetOperationRequest, Operation, Progress};
 
 use crate::args::{Form, WaitArgs};
 use crate::client::may_go_on;
 use crate::context::Context;
 use crate::failure::{Failure, subject_of};
-use crate::show::Screen;
+use crate::show::{Screen, item_line};
 
 /// Added to the cluster's own limit. After that, something is wrong with the clock or the cluster.
 const GRACE: Duration = Duration::from_secs(30);
@@ -35,14 +38,21 @@ pub async fn finish(
 ) -> Result<(), Failure> {
     let screen = &context.screen;
     if wait.no_wait {
-        screen.note(&format!("not waited for; plasmavmc op wait {}", operation.id));
-        return screen.one(&operation, || operation.id.clone());
+        return detach(context, &operation);
     }
     let ended = to_end(context, operation).await?;
     if screen.quiet && screen.form == Form::Table {
         return Ok(());
     }
     screen.one(&ended, || text(&ended))
+}
+
+/// Prints how to wait for an operation.
+pub fn detach(context: &Context, operation: &Operation) -> Result<(), Failure> {
+    context
+        .screen
+        .note(&format!("not waited for; plasmavmc op wait {}", operation.id));
+    context.screen.one(operation, || operation.id.clone())
 }
 
 /// Waits until the operation has succeeded. Any other end is a failure.
@@ -57,6 +67,7 @@ pub async fn to_end_silently(context: &Context, operation: Operation) -> Result<
         template: "",
         speaks: false,
         shown: String::new(),
+        reported_items: BTreeSet::new(),
     };
     to_end_with(context, operation, line).await
 }
@@ -132,7 +143,11 @@ async fn watch(context: &Context, last: &mut Operation, line: &mut StepLine) -> 
                         }
                     }
                     Ok(None) => break,
-                    Err(status) if may_go_on(&status) => break,
+                    Err(status) if may_go_on(&status) => {
+                        // A step may take long without any message.
+                        heard = Instant::now();
+                        break;
+                    }
                     Err(status) => {
                         return Err(Failure::BrokeOff {
                             doing,
@@ -160,6 +175,7 @@ pub struct StepLine {
     template: &'static str,
     speaks: bool,
     shown: String,
+    reported_items: BTreeSet<usize>,
 }
 
 impl StepLine {
@@ -172,6 +188,7 @@ impl StepLine {
             template: "",
             speaks,
             shown: String::new(),
+            reported_items: BTreeSet::new(),
         };
         line.advance(Progress::default());
         if let Some(spinner) = &line.spinner {
@@ -181,6 +198,11 @@ impl StepLine {
     }
 
     fn show(&mut self, operation: &Operation) {
+        for (index, item) in operation.items.iter().enumerate() {
+            if self.speaks && item.state() == State::Done && self.reported_items.insert(index) {
+                self.above(|| drop(writeln!(std::io::stderr(), "{}", item_line(item))));
+            }
+        }
         // The caller reports the result.
         if self.spinner.is_some() || !has_ended(operation) {
             self.say(step_text(operation));

@@ -134,15 +134,27 @@ impl Scope {
         wanted: &VmSpec,
         write: Transaction,
     ) -> Result<Transaction, Rejection> {
-        self.charge(view, vm, wanted, 0, write)
+        self.charge(view, vm, wanted, amounts_of(view, vm, wanted, 0), write)
     }
 
     /// The same before a VM gets one more snapshot.
     pub fn charged_snapshot(&self, view: &ClusterView, vm: VmId, write: Transaction) -> Result<Transaction, Rejection> {
         match spec_of(view, vm) {
-            Some(spec) => self.charge(view, vm, spec, 1, write),
+            Some(spec) => self.charge(view, vm, spec, amounts_of(view, vm, spec, 1), write),
             None => Ok(write),
         }
+    }
+
+    /// Checks that the limits leave room for `count` new VMs like this one. `vm` is an id that no VM has.
+    pub fn check_clones(&self, view: &ClusterView, vm: VmId, spec: &VmSpec, count: u64) -> Result<(), Rejection> {
+        self.charge(
+            view,
+            vm,
+            spec,
+            amounts_of(view, vm, spec, 0).map(|amount| amount * count),
+            Transaction::new(),
+        )
+        .map(drop)
     }
 
     /// Refuses a user with a disk quota what takes space that the quota cannot count.
@@ -161,7 +173,7 @@ impl Scope {
         view: &ClusterView,
         vm: VmId,
         wanted: &VmSpec,
-        new_snapshots: u64,
+        needs: [u64; 3],
         write: Transaction,
     ) -> Result<Transaction, Rejection> {
         let Self::Only { user, .. } = self else {
@@ -188,7 +200,7 @@ impl Scope {
                 had = takes;
             }
         }
-        let (most, needs) = (limits.most, amounts_of(view, vm, wanted, new_snapshots));
+        let most = limits.most;
         let mut takes_more = false;
         for (kind, (what, unit, most)) in [
             ("many VMs", "", most.vms),

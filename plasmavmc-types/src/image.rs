@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::ids::OperationId;
 use crate::text::checked_text;
 use crate::{Invalid, ShortName, UserName};
 
@@ -38,8 +39,19 @@ checked_text!(
 );
 
 impl ImageName {
-    /// How the names of images begin that exist only while a VM is cloned. Operators may delete these.
+    /// How the names of images begin that exist only while a VM is cloned.
     pub const COPY: &'static str = "copy-";
+
+    /// The name of the temporary image that this item of a clone makes.
+    pub fn of_copy(item: OperationId) -> Self {
+        Self::new(format!("{}{}", Self::COPY, item.as_uuid().simple())).expect("hexadecimal digits are valid in a name")
+    }
+
+    /// The inverse of [`Self::of_copy`].
+    pub fn copied_by(&self) -> Option<OperationId> {
+        let item = OperationId::from_uuid(self.as_str().strip_prefix(Self::COPY)?.parse().ok()?);
+        (Self::of_copy(item) == *self).then_some(item)
+    }
 
     pub fn is_copy(&self) -> bool {
         self.as_str().starts_with(Self::COPY)

@@ -51,8 +51,9 @@ pub use migration::{Migration, MigrationSide, Receiver};
 pub use name::{HostName, LabelKey, LabelValue, PoolName, RequestId, ShortName, TokenId, UserName, VmName};
 pub use network::{Lan, Network, NetworkAddress, NetworkKind, Private, is_made_by_people};
 pub use operation::{
-    Decision, DiskWork, Operation, OperationError, OperationKind, OperationState, OperationStep, Progress,
-    RepositoryWork, Requester, Task,
+    Decision, DiskWork, GuestPatch, HostUpgrade, Operation, OperationError, OperationKind, OperationState,
+    OperationStep, PatchPhase, PatchProgress, Probe, Progress, RebootPolicy, RepositoryWork, Requester, Task,
+    UpgradePhase, UpgradeProgress, WorkAction, WorkItem, Workflow, WorkflowKind,
 };
 pub use points::{
     BackupFailure, BackupState, BootedBackup, Consistency, LastBackup, ReplacedDisks, RestorePoints, Snapshot,

@@ -2,6 +2,7 @@
 
 use clap::{Args, ValueEnum};
 
+use super::WaitArgs;
 use crate::parse::{parse_label, parse_vm};
 
 #[derive(Debug, Args)]
@@ -24,6 +25,8 @@ pub struct PatchArgs {
     /// When to reboot the guests
     #[arg(long, value_enum, value_name = "WHEN", default_value = "if-needed")]
     pub reboot: RebootWhen,
+    #[command(flatten)]
+    pub wait: WaitArgs,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

@@ -146,6 +146,8 @@ pub struct CloneArgs {
     /// Do not start them
     #[arg(long)]
     pub stopped: bool,
+    #[command(flatten)]
+    pub wait: WaitArgs,
 }
 
 #[derive(Debug, Args)]

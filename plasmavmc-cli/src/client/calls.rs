@@ -1,5 +1,6 @@
 //! Maps each request to its call, and marks the requests that carry a request id.
 
+use plasmavmc_proto::api::{BalanceHostsRequest, PatchGuestsRequest, PowerVmsRequest, UpgradeClusterRequest};
 use std::time::Duration;
 
 use plasmavmc_proto::api::alert_service_client::AlertServiceClient;
@@ -138,7 +139,11 @@ asks! {
     RestoreBackupRequest => Operation, BackupServiceClient::restore_backup, request_id;
     RestoreSettingsRequest => RestoreSettingsResponse, BackupServiceClient::restore_settings;
     CreateVmRequest => Vm, VmServiceClient::create_vm, request_id;
-    CloneVmRequest => Vm, VmServiceClient::clone_vm, request_id;
+    PowerVmsRequest => Operation, VmServiceClient::power_vms, request_id;
+    PatchGuestsRequest => Operation, GuestServiceClient::patch_guests, request_id;
+    BalanceHostsRequest => Operation, HostServiceClient::balance_hosts, request_id;
+    UpgradeClusterRequest => Operation, UpgradeServiceClient::upgrade_cluster, request_id;
+    CloneVmRequest => Operation, VmServiceClient::clone_vm, request_id;
     GetVmRequest => Vm, VmServiceClient::get_vm;
     ListVmsRequest => ListVmsResponse, VmServiceClient::list_vms;
     UpdateVmRequest => Vm, VmServiceClient::update_vm, request_id;

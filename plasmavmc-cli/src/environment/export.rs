@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use plasmavmc_proto::api::disk_location::Location;
 use plasmavmc_proto::api::{
-    Image, ListImagesRequest, ListNetworksRequest, ListOffersRequest, ListVmsRequest, Network, Vm, VmSpec,
+    BackingImage, Image, ListImagesRequest, ListNetworksRequest, ListOffersRequest, ListVmsRequest, Network, Vm, VmSpec,
 };
+use plasmavmc_types::ImageDigest;
 
 use super::read::{NAMED, REPORTED};
 use super::usual::without_usual;
@@ -12,8 +14,7 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::fields::{Described, Mapping, Node, chosen, descriptor, node_of};
 use crate::parse::{format_of_file, show_size_mb};
-use crate::show::print;
-use crate::show::printable;
+use crate::show::{print, printable};
 use crate::vm::all_vms;
 
 const KINDS: [&str; 3] = ["vm", "network", "image"];
@@ -158,7 +159,16 @@ fn vm_node(vm: &Vm, names: &BTreeMap<&str, &str>) -> Node {
     for drive in spec.cdroms.iter_mut().filter(|drive| !drive.iso.is_empty()) {
         drive.image = None;
     }
-    for disk in spec.disks.iter_mut().filter(|disk| !disk.image.is_empty()) {
+    // A clone is backed by a copy of its original, which only this cluster has.
+    let is_image_file = |backing: &BackingImage| {
+        let location = backing.location.as_ref().and_then(|it| it.location.as_ref());
+        matches!(location, Some(Location::Volume(file)) if file.volume.starts_with(ImageDigest::VOLUME_PREFIX))
+    };
+    for disk in spec
+        .disks
+        .iter_mut()
+        .filter(|disk| !disk.image.is_empty() || disk.backing.iter().all(is_image_file))
+    {
         disk.backing.clear();
     }
     for card in &mut spec.nics {
@@ -257,7 +267,6 @@ mod tests {
         Affinity, BackingImage, CloudInit, CreateVmRequest, Dependency, Disk, DiskLocation, HaPolicy, Nic, Volume,
         disk_location, nic,
     };
-
     use plasmavmc_proto::convert::spec::spec_from_api;
     use prost::Message;
 

@@ -218,7 +218,12 @@ pub(super) fn code_of(operation: &Operation) -> Code {
 
 /// The name of what the operation is about. Of a VM that is deleted, only the id may be left.
 pub fn subject_of(operation: &Operation) -> &str {
-    let names = [&operation.image, &operation.vm_name, &operation.vm_id];
+    let names = [
+        &operation.subject,
+        &operation.image,
+        &operation.vm_name,
+        &operation.vm_id,
+    ];
     names
         .into_iter()
         .chain(operation.parameters.get("environment"))

@@ -4,7 +4,8 @@
 use std::io::{self, IsTerminal, Read, Write};
 use std::time::Duration;
 
-use plasmavmc_proto::api::{ExecInGuestRequest, ExecInGuestResponse, exec_end::End};
+use plasmavmc_proto::api::exec_end::End;
+use plasmavmc_proto::api::{ExecInGuestRequest, ExecInGuestResponse};
 use tokio::time::timeout;
 use tonic::{Response, Streaming};
 
@@ -67,12 +68,6 @@ fn as_in_a_shell(failure: Failure) -> Failure {
         }
         failure => failure,
     }
-}
-
-/// Runs a program until it ends, for as long as the request allows. If a server breaks off, another one may start the
-/// program again: only for programs that change nothing the second time.
-pub async fn run_in_guest(client: &Client, doing: &str, request: ExecInGuestRequest) -> Result<Ended, Failure> {
-    end_of(doing, request.timeout_s, client.follow(doing, request)).await
 }
 
 async fn end_of(

@@ -18,8 +18,6 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::show::{channel_text, health_text, info_text};
 
-pub use exec::run_in_guest;
-
 /// A repair takes some seconds, and longer in a guest that is busy or gets plasmavmc-agent.
 const REPAIRED_WITHIN: Duration = Duration::from_secs(300);
 

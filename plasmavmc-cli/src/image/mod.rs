@@ -4,9 +4,10 @@ mod send;
 
 use std::path::Path;
 
+use plasmavmc_proto::api::disk_location::Location;
 use plasmavmc_proto::api::{
     CreateImageRequest, DeleteImageRequest, Disk, Image, ImageFormat, ImportedFile, ListImagesRequest,
-    ListOffersRequest, Operation, PullImageRequest, disk_location::Location,
+    ListOffersRequest, Operation, PullImageRequest,
 };
 
 use crate::args::{ImageArgs, ImageCommand, ImportArgs, WaitArgs};
@@ -153,16 +154,6 @@ async fn finish(context: &Context, operation: Operation, format: ImageFormat, wa
 /// Whether the disk has yet to be made from its image. One with a backing image was made earlier.
 fn needs_image(disk: &Disk) -> bool {
     !disk.image.is_empty() && disk.backing.is_empty()
-}
-
-/// Whether the cluster lacks an image of new disks, so that `complete` will pull it.
-pub async fn is_missing(context: &Context, disks: &[Disk]) -> Result<bool, Failure> {
-    if !disks.iter().any(needs_image) {
-        return Ok(false);
-    }
-    let images = all(context).await?;
-    let is_known = |disk: &Disk| images.iter().any(|image| image.name == disk.image);
-    Ok(disks.iter().any(|disk| needs_image(disk) && !is_known(disk)))
 }
 
 /// Pulls the images of new disks that the cluster does not have, and sizes the disks that have no size.

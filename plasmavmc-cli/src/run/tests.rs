@@ -1,13 +1,10 @@
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use futures::{StreamExt, stream};
 use plasmavmc_proto::api::{
-    CloneVmRequest, Condition, CreateImageRequest, CreateVmRequest, DeleteImageRequest, DeleteImageResponse,
-    DeleteVmRequest, Disk, GetOperationRequest, GetVmRequest, GuestHealth, Image, ImageFormat, ImportImageRequest,
-    ListImagesResponse, ListNetworksResponse, ListVmsResponse, Network, Operation, OperationError, PullImageRequest,
-    SetSshKeysRequest, SetSshKeysResponse, SetTimingsRequest, SetTimingsResponse, StopVmRequest, UpdateVmRequest, Vm,
-    VmSpec, operation, vm,
+    Condition, CreateVmRequest, DeleteVmRequest, Disk, GetOperationRequest, GuestHealth, ImageFormat,
+    ImportImageRequest, ListVmsResponse, Operation, OperationError, SetSshKeysRequest, SetSshKeysResponse,
+    SetTimingsRequest, SetTimingsResponse, StopVmRequest, UpdateVmRequest, Vm, VmSpec, operation, vm,
 };
 use prost::Message;
 use tonic::{Code, Status};
@@ -323,144 +320,6 @@ async fn what_a_guest_said_before_its_reboot_does_not_count_afterwards() {
     .await;
     assert_eq!(plasmavmc(&fake.address, "vm reboot web --wait=agent").await, Exit::Ok);
     assert_eq!(fake.calls(), ["RebootVm", "GetVm", "CheckGuest", "GetVm", "GetVm"]);
-}
-
-fn networks() -> ListNetworksResponse {
-    let private = Network {
-        name: "private".to_owned(),
-        ..Network::default()
-    };
-    ListNetworksResponse {
-        networks: vec![private],
-    }
-}
-
-#[tokio::test]
-async fn no_image_is_pulled_for_a_vm_that_would_be_refused() {
-    for (line, taken, exit) in [
-        ("vm create web --image debian-12", true, Exit::Conflict),
-        (
-            "vm create web --image debian-12 --nic network=privat",
-            false,
-            Exit::Usage,
-        ),
-    ] {
-        let fake = Fake::answering(move |call, _| match call {
-            "ListImages" => one(&ListImagesResponse::default()),
-            "ListNetworks" => one(&networks()),
-            "WhoAmI" => one(&plasmavmc_proto::api::WhoAmIResponse::default()),
-            "GetVm" if !taken => Err(Status::not_found("there is no VM web")),
-            _ => one(&web()),
-        })
-        .await;
-        assert_eq!(plasmavmc(&fake.address, line).await, exit, "{line}");
-        let calls = fake.calls();
-        assert!(!calls.iter().any(|call| call == "PullImage"), "{line}: {calls:?}");
-    }
-}
-
-#[tokio::test]
-async fn an_image_that_is_missing_is_pulled_before_the_vm_is_created() {
-    let is_there = AtomicBool::new(false);
-    let fake = Fake::answering(move |call, _| match call {
-        "ListImages" => {
-            let image = Image {
-                name: "debian-12".to_owned(),
-                size_mb: 20_000,
-                ..Image::default()
-            };
-            let images = is_there.load(Ordering::Relaxed).then_some(image);
-            one(&ListImagesResponse {
-                images: images.into_iter().collect(),
-            })
-        }
-        "PullImage" => {
-            is_there.store(true, Ordering::Relaxed);
-            one(&op(operation::State::Running, None))
-        }
-        "WatchOperation" | "GetOperation" => one(&op(operation::State::Done, None)),
-        "ListNetworks" => one(&networks()),
-        "WhoAmI" => one(&plasmavmc_proto::api::WhoAmIResponse::default()),
-        "GetVm" if !is_there.load(Ordering::Relaxed) => Err(Status::not_found("there is no VM web")),
-        _ => one(&web()),
-    })
-    .await;
-    let line = "vm create web --image debian-12 --pool nas";
-    assert_eq!(plasmavmc(&fake.address, line).await, Exit::Ok);
-    let checks = ["WhoAmI", "SetSshKeys", "ListImages", "GetVm", "ListNetworks"];
-    let pull = ["ListImages", "PullImage", "WatchOperation", "ListImages", "CreateVm"];
-    let begin = [&checks[..], &pull[..]].concat();
-    assert_eq!(fake.calls()[..begin.len()], begin);
-    assert_eq!(fake.requests::<PullImageRequest>("PullImage")[0].pool, "nas");
-    let disk = &fake.requests::<CreateVmRequest>("CreateVm")[0].disks[0];
-    assert_eq!((disk.image.as_str(), disk.size_mb), ("debian-12", 20_000));
-}
-
-#[tokio::test]
-async fn the_images_that_clones_are_made_from_are_deleted_whether_it_succeeds_or_not() {
-    for (refused, exit) in [(false, Exit::Ok), (true, Exit::Refused)] {
-        let fake = Fake::answering(move |call, request| match call {
-            "GetVm" if GetVmRequest::decode(request).unwrap().id.starts_with("web2") => {
-                Err(Status::not_found("there is no such VM"))
-            }
-            "CloneVm" if refused => Err(Status::failed_precondition("on purpose")),
-            "GetVm" | "CloneVm" => {
-                let disk = |name: &str, read_only| Disk {
-                    name: name.to_owned(),
-                    read_only,
-                    ..Disk::default()
-                };
-                let mut web = web();
-                web.spec.as_mut().unwrap().disks = vec![disk("root", false), disk("tools", true)];
-                one(&web)
-            }
-            "ListNetworks" => one(&networks()),
-            "DeleteImage" => one(&DeleteImageResponse {}),
-            _ => one(&op(operation::State::Done, None)),
-        })
-        .await;
-        assert_eq!(plasmavmc(&fake.address, "vm clone web web2 --count 2").await, exit);
-        let copied: Vec<CreateImageRequest> = fake.requests("CreateImage");
-        assert_eq!(copied.len(), 1, "{copied:?}");
-        assert_eq!((copied[0].disk.as_str(), copied[0].generation), ("root", 4));
-        let clones: Vec<CloneVmRequest> = fake.requests("CloneVm");
-        assert_eq!(clones[0].images["root"], copied[0].name);
-        assert!(refused || clones[1].name == "web2-2", "{clones:?}");
-        let deleted: Vec<DeleteImageRequest> = fake.requests("DeleteImage");
-        assert!(deleted.len() == 1 && deleted[0].name == copied[0].name, "{deleted:?}");
-    }
-}
-
-#[tokio::test]
-async fn a_clone_of_a_vm_with_many_disks_copies_a_few_at_a_time() {
-    let fake = Fake::answering(|call, request| match call {
-        "GetVm" if GetVmRequest::decode(request).unwrap().id == "web2" => Err(Status::not_found("there is no VM web2")),
-        "GetVm" | "CloneVm" => {
-            let disk = |number| Disk {
-                name: format!("disk{number}"),
-                ..Disk::default()
-            };
-            let mut web = web();
-            web.spec.as_mut().unwrap().disks = (0..10).map(disk).collect();
-            one(&web)
-        }
-        "ListNetworks" => one(&networks()),
-        "CreateImage" => one(&op(operation::State::Running, None)),
-        "DeleteImage" => one(&DeleteImageResponse {}),
-        _ => one(&op(operation::State::Done, None)),
-    })
-    .await;
-    assert_eq!(plasmavmc(&fake.address, "vm clone web web2").await, Exit::Ok);
-    let (mut begun, mut ended, mut most) = (0, 0, 0_i32);
-    for call in fake.calls() {
-        match call.as_str() {
-            "CreateImage" => begun += 1,
-            "WatchOperation" => ended += 1,
-            _ => {}
-        }
-        most = most.max(begun - ended);
-    }
-    assert_eq!((begun, ended, most), (10, 10, 4));
 }
 
 #[tokio::test]

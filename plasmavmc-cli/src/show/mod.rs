@@ -35,7 +35,7 @@ pub use event::event_line;
 pub use guest::{channel_text, health_text, info_text};
 pub use host::{host_text, hosts_table, moves_table, networks_table, pools_table};
 pub use image::{images_table, offers_table};
-pub use operation::{operation_text, operations_table};
+pub use operation::{item_line, operation_text, operations_table};
 pub use table::{Cell, Table, Tone, printable};
 pub use usage::usage_text;
 pub use user::{limits_text, role_word, users_table};

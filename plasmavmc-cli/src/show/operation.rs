@@ -1,7 +1,7 @@
 //! Operations.
 
 use plasmavmc_proto::api::operation::State;
-use plasmavmc_proto::api::{Operation, OperationStep, Progress};
+use plasmavmc_proto::api::{Operation, OperationItem, OperationStep, Progress};
 
 use super::detail::Detail;
 use super::image::show_bytes;
@@ -51,6 +51,15 @@ fn step_line(step: &OperationStep, created_at_ms: u64) -> String {
     format!("{after:>6}  {}", step.text)
 }
 
+pub fn item_line(item: &OperationItem) -> String {
+    let text = match &item.error {
+        Some(error) => &error.message,
+        None if item.result.is_empty() => state_text(item.state()).0,
+        None => &item.result,
+    };
+    format!("{} {}: {text}", item.action, item.subject)
+}
+
 pub fn operations_table(operations: &[Operation], colours: bool, now_ms: u64) -> String {
     let mut table = Table::new(&["ID", "KIND", "NAME", "STATE", "HOST", "AGE", "STEP"]);
     for operation in operations {
@@ -72,6 +81,7 @@ pub fn operation_text(operation: &Operation, now_ms: u64) -> String {
     let mut detail = Detail::new();
     let about = match operation.image.is_empty() {
         _ if operation.parameters.contains_key("environment") => "environment",
+        _ if !operation.subject.is_empty() => "subject",
         true => "vm",
         false => "image",
     };
@@ -98,6 +108,7 @@ pub fn operation_text(operation: &Operation, now_ms: u64) -> String {
             age(now_ms, operation.created_at_ms)
         ),
     );
+    detail.lines("items", operation.items.iter().map(item_line));
     let steps = operation.steps.iter();
     detail.lines("steps", steps.map(|step| step_line(step, operation.created_at_ms)));
     detail

@@ -4,21 +4,19 @@ use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 
 use plasmavmc_proto::api::{
-    Affinity, Cdrom, CloudInit, Cpu, CreateVmRequest, DirectBoot, DiskLocation, Firmware, GetOperationRequest,
-    ListNetworksRequest, Nic, Vm, VmSpec, WhoAmIRequest, disk_location, nic,
+    Affinity, Cdrom, CloudInit, Cpu, CreateVmRequest, DirectBoot, DiskLocation, Firmware, GetOperationRequest, Nic, Vm,
+    VmSpec, WhoAmIRequest, disk_location, nic,
 };
 use plasmavmc_types::AllowedPorts;
-use tonic::Code;
 
-use super::exposed;
 use super::file::read_over;
-use super::guest;
 use super::look::current;
 use super::milestone::reach;
 use super::ssh::quoted;
+use super::{exposed, guest};
 use crate::args::{BoardArgs, CreateArgs, Form, GuestArgs, Milestone, PolicyArgs};
 use crate::context::Context;
-use crate::failure::{Answer, Failure};
+use crate::failure::Failure;
 use crate::parse::{DiskArg, as_typed};
 use crate::show::{addresses, vm_line};
 use crate::{image, ops, progress, show};
@@ -55,10 +53,6 @@ pub async fn run(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     if let Some(cloud_init) = &mut request.cloud_init {
         guest::choose_keys(context, cloud_init).await?;
     }
-    if image::is_missing(context, &request.disks).await? {
-        check_names(context, &request).await?;
-    }
-    image::complete(context, &mut request.disks).await?;
     let (disks, drives, ports) = (request.disks.clone(), request.cdroms.len(), request.exposed_ports.len());
     let words = |text: &str| {
         let typed = (0..drives).fold(as_typed(text, &disks), |text, drive| {
@@ -88,41 +82,6 @@ async fn usual_network(context: &Context) -> Result<String, Failure> {
     Ok(first.map_or(USUAL_NETWORK, String::as_str).to_owned())
 }
 
-/// Finds frequent mistakes before an image is downloaded for nothing. The server checks everything afterwards.
-pub(super) async fn check_names(context: &Context, request: &CreateVmRequest) -> Result<(), Failure> {
-    let name = &request.name;
-    let doing = format!("create vm {name}");
-    let found = current(context, &doing, name).await;
-    match found {
-        Ok(_) => {
-            let answer = Box::new(Answer {
-                code: Code::AlreadyExists,
-                message: format!("there is a VM {name} already: choose another name"),
-                reason: "NAME_TAKEN".to_owned(),
-                fields: Vec::new(),
-                violations: Vec::new(),
-                remedies: Vec::new(),
-                retry_after: None,
-            });
-            return Err(Failure::Answered { doing, answer });
-        }
-        Err(Failure::Answered { answer, .. }) if answer.code == Code::NotFound => {}
-        Err(failure) => return Err(failure),
-    }
-    let networks = context.client.ask(&doing, ListNetworksRequest { stale: false }).await?;
-    let is_known = |name: &String| networks.networks.iter().any(|network| network.name == *name);
-    let unknown = request.nics.iter().find_map(|nic| match &nic.network {
-        Some(nic::Network::Named(name)) if !is_known(name) => Some(name),
-        _ => None,
-    });
-    match unknown {
-        Some(network) => Err(Failure::Usage(format!(
-            "there is no network {network}: 'plasmavmc network list' shows those there are"
-        ))),
-        None => Ok(()),
-    }
-}
-
 async fn made(
     context: &Context,
     request: CreateVmRequest,
@@ -130,10 +89,18 @@ async fn made(
     private_key: Option<PathBuf>,
 ) -> Result<(), Failure> {
     let (is_to_run, asked_copies) = (!request.powered_off, request.copies);
-    let vm = context
+    let mut vm = context
         .client
         .ask(&format!("create vm {}", request.name), request)
         .await?;
+    // The cluster pulls its image first.
+    if vm.spec.is_none()
+        && !no_wait
+        && let Some(operation) = operation_of(context, &vm).await?
+    {
+        progress::to_end(context, operation).await?;
+        vm = current(context, &format!("look at vm {}", vm.name), &vm.id).await?;
+    }
     if asked_copies == 0 {
         note_chosen_copies(context, &vm);
     }

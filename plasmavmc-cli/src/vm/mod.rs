@@ -1,7 +1,6 @@
 //! `plasmavmc vm`.
 
 mod change;
-mod check;
 mod clone;
 mod confirm;
 mod console;
@@ -31,7 +30,6 @@ pub use create::set_usual;
 pub use exposed::note as note_exposed_ports;
 pub use file::read as read_text;
 pub use guest::{choose_keys, comment_of, keys_of};
-pub use in_turn::chosen;
 pub use look::{all_vms, current};
 pub use milestone::reach;
 pub use snapshot::before as snapshot_before;

@@ -4,15 +4,13 @@ use std::time::Instant;
 
 use plasmavmc_proto::api::{
     DeleteVmRequest, MigrateVmRequest, Operation, PauseVmRequest, RecoverVmRequest, ResetVmRequest, ResumeVmRequest,
-    StartVmRequest, StopVmRequest, Vm, VmSpec, vm,
+    Vm, VmSpec, vm,
 };
 
-use super::check::all_work;
 use super::confirm::{confirm, is_asked};
 use super::in_turn::{self, Switch};
 use super::kept::with_command;
 use super::look::current;
-use super::milestone::{forget_last_boot, reach};
 use crate::args::{
     DeleteArgs, MigrateArgs, QuickArgs, RebootArgs, RecoverArgs, RestartArgs, StartArgs, StopArgs, WaitArgs,
 };
@@ -23,45 +21,27 @@ use crate::progress;
 use crate::show::{milliseconds, state_word, vm_line};
 
 pub async fn start(context: &Context, args: StartArgs) -> Result<(), Failure> {
-    let StartArgs { power, until } = args;
-    in_turn::run(context, Switch::Start, power, async |vm: &str| match until.until {
-        Some(milestone) => reach(context, vm, milestone).await,
-        None => Ok(()),
-    })
-    .await
+    in_turn::run(context, Switch::Start, args.power, args.until.until, &[]).await
 }
 
 pub async fn stop(context: &Context, args: StopArgs) -> Result<(), Failure> {
-    let StopArgs { power, force } = args;
-    in_turn::run(context, Switch::Stop { force }, power, async |_: &str| Ok(())).await
+    in_turn::run(context, Switch::Stop { force: args.force }, args.power, None, &[]).await
 }
 
 pub async fn reboot(context: &Context, args: RebootArgs) -> Result<(), Failure> {
-    let RebootArgs { power, until, check } = args;
-    let then = async |vm: &str| {
-        if let Some(milestone) = until.until {
-            forget_last_boot(context, vm).await;
-            reach(context, vm, milestone).await?;
-        }
-        all_work(context, vm, &check.checks).await
-    };
-    in_turn::run(context, Switch::Reboot, power, then).await
+    in_turn::run(
+        context,
+        Switch::Reboot,
+        args.power,
+        args.until.until,
+        &args.check.checks,
+    )
+    .await
 }
 
 pub async fn restart(context: &Context, args: RestartArgs) -> Result<(), Failure> {
-    let RestartArgs {
-        power,
-        until,
-        check,
-        force,
-    } = args;
-    let then = async |vm: &str| {
-        if let Some(milestone) = until.until {
-            reach(context, vm, milestone).await?;
-        }
-        all_work(context, vm, &check.checks).await
-    };
-    in_turn::run(context, Switch::Restart { force }, power, then).await
+    let switch = Switch::Restart { force: args.force };
+    in_turn::run(context, switch, args.power, args.until.until, &args.check.checks).await
 }
 
 pub async fn reset(context: &Context, args: QuickArgs) -> Result<(), Failure> {
@@ -100,42 +80,7 @@ pub async fn migrate(context: &Context, args: MigrateArgs) -> Result<(), Failure
         cold: args.cold,
         ..MigrateVmRequest::default()
     };
-    let migrate = async || {
-        carry_out(
-            context,
-            Deed::new("migrate", "migrated", &args.vm),
-            request.clone(),
-            args.wait,
-        )
-        .await
-    };
-    match migrate().await {
-        // Nothing else is against it.
-        Err(failure) if args.cold && failure.reason().as_deref() == Some("VM_RUNNING") => {}
-        ended => return ended,
-    }
-    let stop = StopVmRequest {
-        id: args.vm.clone(),
-        request_id: context.request_id_for("stop"),
-        ..StopVmRequest::default()
-    };
-    let start = StartVmRequest {
-        id: args.vm.clone(),
-        request_id: context.request_id_for("start"),
-        ..StartVmRequest::default()
-    };
-    let steps = async {
-        let stopping = context.client.ask(&format!("stop {}", args.vm), stop).await?;
-        progress::to_end(context, stopping).await.map_err(with_advice)?;
-        // If the move fails after all, it starts where it was.
-        let moved = migrate().await;
-        let starting = context.client.ask(&format!("start {}", args.vm), start).await?;
-        progress::to_end(context, starting).await?;
-        context.screen.note(&format!("{} runs again", args.vm));
-        moved
-    };
-    let remains = format!("it may stay off: plasmavmc vm start {}", args.vm);
-    progress::interruptible(context, &remains, steps).await
+    carry_out(context, Deed::new("migrate", "migrated", &args.vm), request, args.wait).await
 }
 
 pub async fn recover(context: &Context, args: RecoverArgs) -> Result<(), Failure> {
@@ -242,7 +187,7 @@ pub async fn see_through(
         let done = format!("{} {name} in {}", deed.past, milliseconds(took));
         match &deed.kept {
             Some(spec) => format!("{done}\n{}", with_command(&ended.step, spec)),
-            None if ended.kind == "migrate" => format!("{done}: {}", ended.step),
+            None if ended.kind == "migrate" && ended.items.is_empty() => format!("{done}: {}", ended.step),
             None => done,
         }
     };

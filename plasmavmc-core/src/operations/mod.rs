@@ -9,6 +9,10 @@
 //! Must never: let a host commit for an operation that it no longer owns; leave an operation open for ever (I8).
 
 pub mod cancel;
+pub mod patch;
+pub mod plans;
+pub mod upgrade;
+pub mod workflow;
 
 use plasmavmc_types::{DiskWork, HostId, Operation, OperationError, OperationId, OperationState, Task};
 
@@ -94,7 +98,8 @@ pub fn admit(
         _ => (Transaction::new(), host),
     };
     let runner = view.open_epoch(host).map(|epoch| (host, epoch));
-    if runner.is_none() {
+    // Any host takes over a workflow that has none.
+    if runner.is_none() && !matches!(task, Task::Workflow(_)) {
         let message = format!("host {}, which has to do this, is not in contact", view.host_name(host));
         return Err(refusal(Code::FailedPrecondition, "HOST_AWAY", message));
     }
@@ -132,6 +137,10 @@ pub fn takeover(view: &ClusterView, operation: &Operation, host: HostId) -> Opti
     match &operation.task {
         _ if operation.is_ended() => None,
         Task::Lifecycle { .. } => None,
+        Task::Workflow(_) => {
+            let is_free = owner.is_none() && view.open_epoch(host).is_some();
+            (is_free || owner == Some(host)).then_some(Takeover::Run)
+        }
         _ if owner != Some(host) => None,
         Task::Disks {
             work: DiskWork::Import | DiskWork::Export,
@@ -175,7 +184,7 @@ pub(crate) fn orphaned(view: &ClusterView, operation: &Operation, now_ms: u64) -
     match (&operation.task, operation.host()) {
         _ if operation.is_ended() => None,
         (Task::Lifecycle { .. }, _) => None,
-        (_, Some(host)) if owner(view, operation).is_none() => {
+        (_, Some(host)) if owner(view, operation).is_none() && operation.workflow().is_none() => {
             let message = format!("host {} was lost during the operation: try again", view.host_name(host));
             Some(Code::Aborted.error(HOST_LOST, message))
         }
@@ -186,8 +195,9 @@ pub(crate) fn orphaned(view: &ClusterView, operation: &Operation, now_ms: u64) -
 /// Ends an operation, together with the records that its end affects.
 pub fn finish(view: &ClusterView, stored: &Stored<Operation>, outcome: &Outcome, now_ms: u64) -> Transaction {
     let operation = &stored.value;
-    let ended = operation.moved(state_after(outcome), outcome.as_deref().unwrap_or_default(), now_ms);
-    let write = match (&operation.task, outcome) {
+    let mut ended = operation.moved(state_after(outcome), outcome.as_deref().unwrap_or_default(), now_ms);
+    let write = match (&mut ended.task, outcome) {
+        (Task::Workflow(ended), _) => workflow::close(view, ended, now_ms),
         (Task::ApplyEnvironment { environment }, _) => environment::settle(view, environment),
         // Without a recorded failure, a plan repeats an interrupted backup at once.
         (task, Err(error)) if error.reason != HOST_LOST => {
@@ -215,3 +225,6 @@ pub fn outcome(operation: &Operation) -> Option<Outcome> {
         OperationState::Cancelled => Some(Err(cancelled())),
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -11,7 +11,7 @@ use crate::transaction::Transaction;
 use crate::view::{ClusterView, Heard};
 use crate::visible::runs_nowhere;
 
-/// The move, with its operation, which is done at once. `VM_RUNNING` is reported last: it tells a client that it is worth
+/// The move, with its operation, which is done at once. `VM_RUNNING` is reported last: it tells the caller that it is worth
 /// stopping the VM.
 pub fn move_cold(view: &ClusterView, heard: &Heard, request: Request, now_ms: u64) -> Result<Transaction, Rejection> {
     let id = request.vm;

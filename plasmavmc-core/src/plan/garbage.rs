@@ -3,11 +3,14 @@
 //! them.
 
 use super::{ControlKind, Planning};
+use crate::operations::workflow;
 use crate::stored::Key;
 use crate::transaction::Transaction;
 
 const KEEP_OPERATIONS_MS: u64 = 24 * 3600 * 1000;
 const KEEP_OPERATIONS: usize = 1000;
+/// Workflows can be large, so the items of those that are kept have a limit of their own.
+const KEEP_ITEMS: usize = 10_000;
 /// A VM may use a dropped image for years, and only then may hosts remove the file. Kept disks may stay in their pools
 /// as long. So notes about them are not removed by their age.
 const KEEP_NOTES: usize = 1000;
@@ -22,6 +25,15 @@ type Ended = (u64, Key, u64);
 
 impl Planning<'_> {
     pub(super) fn collect_garbage(&mut self) {
+        let swept = workflow::sweep(self.view, self.now_ms);
+        let is_touched = |key: &Key| {
+            self.actions
+                .iter()
+                .any(|action| action.change.expects.contains_key(key))
+        };
+        if !swept.expects.is_empty() && !swept.expects.keys().any(is_touched) {
+            self.act(ControlKind::CollectGarbage, None, swept);
+        }
         let mut parts = self.old_operations();
         let dropped = self.view.dropped_images.iter();
         let dropped = dropped.map(|(digest, note)| (note.value.at_ms, Key::DroppedImage(*digest), note.revision));
@@ -49,7 +61,17 @@ impl Planning<'_> {
         });
         let mut ended: Vec<Ended> = operations.collect();
         ended.sort_unstable();
-        let beyond = beyond(ended.len(), KEEP_OPERATIONS);
+        let mut items = 0;
+        let newest_surplus = ended.iter().rposition(|(_, key, _)| {
+            if let Key::Job(id) = key {
+                items += self.view.operations[id]
+                    .value
+                    .workflow()
+                    .map_or(0, |workflow| workflow.items.len());
+            }
+            items > KEEP_ITEMS
+        });
+        let beyond = beyond(ended.len(), KEEP_OPERATIONS).max(newest_surplus.map_or(0, |index| index + 1));
         let is_old = |at_ms: u64| at_ms.saturating_add(KEEP_OPERATIONS_MS) < self.now_ms;
         let old = ended.into_iter().enumerate();
         old.filter(|(index, (at_ms, ..))| *index < beyond || is_old(*at_ms))

@@ -149,6 +149,9 @@ impl Backend {
         task: Task,
         host: HostId,
     ) -> Result<Transaction, ApiError> {
+        if let Task::Workflow(workflow) = &task {
+            operations::workflow::check(view, workflow, self.requester.as_ref())?;
+        }
         Ok(operations::admit(view, id, task, host, wall_ms())?.requested_by(self.requester.as_ref()))
     }
 

@@ -610,9 +610,27 @@ impl From<PullError> for ApiError {
 
 impl From<Status> for ApiError {
     fn from(status: Status) -> Self {
-        ApiError::Elsewhere {
-            code: status.code(),
-            message: status.message().to_owned(),
+        let (code, message) = (status.code(), status.message().to_owned());
+        match status.get_details_error_info() {
+            Some(info) => ApiError::Failed(OperationError {
+                code: code as u32,
+                reason: info.reason,
+                message,
+            }),
+            None => ApiError::Elsewhere { code, message },
+        }
+    }
+}
+
+impl ApiError {
+    /// The error of a call to another server, with the reason that this server gave.
+    pub fn of_host(host: &str, status: Status) -> Self {
+        match Self::from(status) {
+            ApiError::Elsewhere { message, .. } => ApiError::Elsewhere {
+                code: Code::Unavailable,
+                message: format!("host {host}: {message}"),
+            },
+            answered => answered,
         }
     }
 }

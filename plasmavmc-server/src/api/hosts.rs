@@ -17,6 +17,7 @@ use tonic::{Request, Response, Status};
 
 use super::backend::Backend;
 use super::error::{ApiError, ClusterError};
+use super::workflows::calls;
 use super::{Api, find_host, show};
 use crate::clock::wall_ms;
 use crate::host_agent::LocalDeparture;
@@ -338,6 +339,13 @@ impl HostService for Api {
         request: Request<api::PlanBalanceRequest>,
     ) -> Result<Response<api::BalancePlan>, Status> {
         Ok(Response::new(plan_balance(&self.backend(&request)?).await?))
+    }
+
+    async fn balance_hosts(
+        &self,
+        request: Request<api::BalanceHostsRequest>,
+    ) -> Result<Response<api::Operation>, Status> {
+        calls::balance(self, request).await
     }
 
     async fn set_balancing(

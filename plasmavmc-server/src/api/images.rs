@@ -15,7 +15,7 @@ use plasmavmc_proto::api::{
 use plasmavmc_storage::fetch::Checksum;
 use plasmavmc_storage::import::SourceFormat;
 use plasmavmc_types::{
-    Address, Checks, DiskLocation, Image, ImageName, Invalid, Operation, PoolName, Role, Task, UserName,
+    Address, Checks, DiskLocation, Image, ImageDigest, ImageName, Invalid, Operation, PoolName, Role, Task, UserName,
 };
 use tonic::{Request, Response, Status, Streaming};
 
@@ -85,7 +85,7 @@ struct Wanted {
 impl Wanted {
     fn read(name: &str, pool: &str, user: &str, sha256: &str) -> Result<Self, Invalid> {
         let mut checks = Checks::of("image");
-        let image = checks.take("name", ImageName::new(name));
+        let image = checks.take("name", new_name(name));
         let pool = if pool.is_empty() { USUAL_POOL } else { pool };
         let pool = checks.take("pool", PoolName::new(pool));
         let user = (!user.is_empty()).then(|| checks.take("user", UserName::new(user)));
@@ -187,6 +187,23 @@ pub struct Expected {
     pub user: Option<UserName>,
 }
 
+impl Expected {
+    /// Stands in for the image while requests are checked. Disks of any size can be made from it.
+    pub fn placeholder(self, name: ImageName, source: String) -> Image {
+        Image {
+            name,
+            digest: ImageDigest::new([0; 32]),
+            size_mb: 1,
+            file_bytes: 0,
+            source,
+            published: String::new(),
+            user: self.user,
+            created_at_ms: 0,
+            iso: self.iso,
+        }
+    }
+}
+
 /// Refuses what [`pull`] would refuse.
 pub(super) fn expected(place: &Member, role: Role, request: PullImageRequest) -> Result<Expected, ApiError> {
     refuse_url(role, &request.url)?;
@@ -277,11 +294,22 @@ fn refuse_replacing(view: &ClusterView, role: Role, name: &str, replace: bool) -
     }
 }
 
-/// Cloning a VM makes images that are deleted at its end.
 pub(super) fn refuse_deleting(role: Role, name: &str) -> Result<(), ApiError> {
-    match role < Role::Admin && !name.starts_with(ImageName::COPY) {
-        true => Err(ApiError::NeedsAdmin(format!("delete image {name}"))),
-        false => Ok(()),
+    if role < Role::Admin {
+        return Err(ApiError::NeedsAdmin(format!("delete image {name}")));
+    }
+    Ok(())
+}
+
+/// The name for a new image. The cluster would delete one that is named like the temporary image of a clone.
+fn new_name(name: &str) -> Result<ImageName, Invalid> {
+    let name = ImageName::new(name)?;
+    match name.copied_by() {
+        Some(_) => Err(Invalid::whole(
+            "image name",
+            "is reserved for the temporary images of clones",
+        )),
+        None => Ok(name),
     }
 }
 
@@ -350,10 +378,7 @@ async fn pull_elsewhere(
     let asked = ask(&place.tls.connects, &address, PEER_WITHIN, |mut server| async move {
         server.pull_image(request).await
     });
-    asked.await.map_err(|status| ApiError::Elsewhere {
-        code: status.code(),
-        message: format!("host {host}: {}", status.message()),
-    })
+    asked.await.map_err(|status| ApiError::of_host(&host, status))
 }
 
 /// A host that is alive and has the pool.
@@ -483,6 +508,7 @@ impl ImageService for Api {
         let (place, role) = (self.place()?, Caller::of(&request).role);
         let backend = self.backend(&request)?;
         let mut request = request.into_inner();
+        new_name(&request.name).map_err(ApiError::from)?;
         place.backend.catch_up().await?;
         let may_replace = |view: &ClusterView| refuse_replacing(view, role, &request.name, request.replace);
         place.backend.cache.read(may_replace)?;

@@ -12,6 +12,7 @@
 //!   vms, operations, hosts, networks, images, volumes, users, events, console, connect    the services, call by call
 //!   logins      passwords, and the logins of browsers;  alerts: where the cluster reports problems
 //!   points      snapshots, backups, imports and exports
+//!   workflows   operations of several items: clones, several VMs in turn, patches, upgrades
 //!   upgrade     passes a package on to the host that is to install it
 //!   environments    objects that are declared together: the plan, and how it is carried out
 //!   authority   takes a new key of the cluster
@@ -49,6 +50,7 @@ mod upgrade;
 mod users;
 pub(crate) mod vms;
 mod volumes;
+pub(crate) mod workflows;
 
 use plasmavmc_types::Requester;
 use std::fmt;

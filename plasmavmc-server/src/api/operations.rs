@@ -191,9 +191,14 @@ fn newer(backend: &Backend, view: &ClusterView, id: OperationId, after: u64) -> 
         .filter(|stored| backend.scope.follows(view, &stored.value))
     {
         None => Some(None),
-        Some(stored) => {
-            (stored.revision > after).then(|| Some((stored.revision, for_caller(backend, view, &stored.value))))
-        }
+        Some(stored) => (stored.revision > after).then(|| {
+            let items = stored.value.workflow().into_iter().flat_map(|workflow| &workflow.items);
+            let operation = api::Operation {
+                items: items.map(show::item).collect(),
+                ..for_caller(backend, view, &stored.value)
+            };
+            Some((stored.revision, operation))
+        }),
     }
 }
 

@@ -60,13 +60,13 @@ impl Asked {
     }
 
     /// Records what this request does, in the same transaction.
-    pub fn note(&self, write: Transaction, vm: VmId, operation: Option<OperationId>) -> Transaction {
+    pub fn note(&self, write: Transaction, vm: impl Into<Option<VmId>>, operation: Option<OperationId>) -> Transaction {
         let Some(id) = &self.id else {
             return write;
         };
         let request = Request {
             content_sha256: self.content_sha256,
-            vm: Some(vm),
+            vm: vm.into(),
             operation,
             at_ms: wall_ms(),
         };

@@ -9,8 +9,9 @@ use plasmavmc_core::view::{ClusterView, Heard, HostView, Stored, VmView};
 use plasmavmc_core::visible::{self, HostState};
 use plasmavmc_proto::api;
 use plasmavmc_types::{
-    AgentHealth, Decision, HostFacts, HostId, HostMode, HostName, Network, NicNetwork, Operation, OperationId,
-    OperationState, OperationStep, PoolName, PowerWanted, Task, VmId, VmRecord, VmState, VmStatus,
+    AgentHealth, Decision, GuestPatch, HostFacts, HostId, HostMode, HostName, Network, NicNetwork, Operation,
+    OperationState, OperationStep, PatchPhase, PoolName, PowerWanted, Task, VmId, VmRecord, VmState, VmStatus,
+    WorkAction, WorkItem,
 };
 
 use crate::clock::time_text;
@@ -170,7 +171,7 @@ pub fn operation(view: &ClusterView, operation: &Operation) -> api::Operation {
     let (state, error) = progress_of(&operation.state);
     let parameters = match &operation.task {
         Task::Lifecycle { kind, .. } if kind.is_forced() => vec![("force", "true".to_owned())],
-        Task::Lifecycle { .. } => Vec::new(),
+        Task::Lifecycle { .. } | Task::Workflow(_) => Vec::new(),
         Task::PullImage { source, pool, .. } | Task::CreateImage { source, pool, .. } => {
             vec![("source", source.clone()), ("pool", pool.to_string())]
         }
@@ -205,10 +206,37 @@ pub fn operation(view: &ClusterView, operation: &Operation) -> api::Operation {
         created_at_ms: operation.created_at_ms,
         updated_at_ms: operation.updated_at_ms,
         deadline_ms: operation.deadline_ms,
+        subject: operation
+            .workflow()
+            .map(|workflow| workflow.subject.clone())
+            .unwrap_or_default(),
         steps: operation.steps.iter().map(step).collect(),
         host: operation.host().map(|host| view.host_name(host)).unwrap_or_default(),
         cancel_requested: operation.cancel_requested,
         ..Default::default()
+    }
+}
+
+pub fn item(item: &WorkItem) -> api::OperationItem {
+    let (state, error) = progress_of(&item.state);
+    let patch = match &item.action {
+        WorkAction::Patch(GuestPatch { progress, .. }) if progress.phase == PatchPhase::Done => {
+            Some(api::PatchResult {
+                updates: progress.updates,
+                rebooted: progress.is_rebooted,
+                needs_reboot: progress.needs_reboot,
+            })
+        }
+        _ => None,
+    };
+    api::OperationItem {
+        subject: item.subject.clone(),
+        action: item.action.word().to_owned(),
+        state: state.into(),
+        result: item.result.clone(),
+        error,
+        vm_id: item.action.vm().map(|vm| vm.to_string()).unwrap_or_default(),
+        patch,
     }
 }
 
@@ -217,11 +245,6 @@ fn step(step: &OperationStep) -> api::OperationStep {
         at_ms: step.at_ms,
         text: step.text.clone(),
     }
-}
-
-/// The operation by its id, if it is still kept.
-pub fn operation_by_id(view: &ClusterView, id: OperationId) -> Option<api::Operation> {
-    view.operations.get(&id).map(|stored| operation(view, &stored.value))
 }
 
 pub fn decision(decision: &Stored<Decision>) -> api::Decision {

@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use plasmavmc_identity::host_of;
 use plasmavmc_kvm::machine::Host;
 use plasmavmc_proto::node::add_node;
-use plasmavmc_types::{HostId, Invalid};
+use plasmavmc_types::{HostId, Invalid, Task};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -38,7 +38,7 @@ use super::presence::Presence;
 use super::reach::Peers;
 use super::{leadership, rotate};
 use crate::alerts::Alerter;
-use crate::api::{ApiError, Backend, Member, MemberParts, NodeService, exposed, points};
+use crate::api::{ApiError, Backend, Member, MemberParts, NodeService, exposed, points, workflows};
 use crate::config::{Config, PoolKind};
 use crate::control::{Controller, Others};
 use crate::host_agent::{AgentConfig, AgentParts, CapacityRule, HostAgent, Pool};
@@ -341,8 +341,9 @@ fn run_operations(place: &Arc<Member>) {
     let engine = &place.backend.engine;
     let place = Arc::clone(place);
     engine.spawn(points::schedule(Arc::clone(&place)));
-    engine.serve(move |running, operation| {
-        task::boxed(points::run(points::DiskJob::new(&place, running), operation.task))
+    engine.serve(move |running, operation| match operation.task {
+        Task::Workflow(_) => task::boxed(workflows::run(Arc::clone(&place), running)),
+        task => task::boxed(points::run(points::DiskJob::new(&place, running), task)),
     });
 }
 

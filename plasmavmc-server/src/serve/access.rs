@@ -76,7 +76,8 @@ const TABLE: &[(&str, Needs, &[&str])] = &[
         OPERATOR,
         &["ResetVm", "PauseVm", "ResumeVm", "Connect", "Console"],
     ),
-    ("plasmavmc.VmService", OPERATOR, &["MigrateVm"]),
+    ("plasmavmc.VmService", OPERATOR, &["MigrateVm", "PowerVms"]),
+    ("plasmavmc.HostService", OPERATOR, &["BalanceHosts"]),
     ("plasmavmc.VmService", ADMIN, &["RecoverVm"]),
     (
         "plasmavmc.OperationService",
@@ -88,7 +89,13 @@ const TABLE: &[(&str, Needs, &[&str])] = &[
     (
         "plasmavmc.GuestService",
         OPERATOR,
-        &["RepairGuest", "ExecInGuest", "ReadGuestFile", "WriteGuestFile"],
+        &[
+            "RepairGuest",
+            "ExecInGuest",
+            "ReadGuestFile",
+            "WriteGuestFile",
+            "PatchGuests",
+        ],
     ),
     (
         "plasmavmc.EnvironmentService",
@@ -178,7 +185,7 @@ const TABLE: &[(&str, Needs, &[&str])] = &[
     (
         "plasmavmc.UpgradeService",
         ADMIN,
-        &["SendPackage", "InstallPackage", "GetPackage"],
+        &["SendPackage", "InstallPackage", "GetPackage", "UpgradeCluster"],
     ),
     (
         "plasmavmc.UserService",

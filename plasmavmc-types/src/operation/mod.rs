@@ -9,12 +9,17 @@
 
 mod stored;
 mod task;
+mod workflow;
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
 pub use self::task::{DiskWork, Progress, RepositoryWork, Task};
+pub use self::workflow::{
+    GuestPatch, HostUpgrade, PatchPhase, PatchProgress, Probe, RebootPolicy, UpgradePhase, UpgradeProgress, WorkAction,
+    WorkItem, Workflow, WorkflowKind,
+};
 use crate::{Epoch, HostId, OperationId, Role, VmId};
 
 /// What is done to a VM.
@@ -199,6 +204,13 @@ impl Operation {
     /// Whether this is a lifecycle operation whose action passes the test.
     pub fn is(&self, test: impl FnOnce(OperationKind) -> bool) -> bool {
         self.action().is_some_and(test)
+    }
+
+    pub const fn workflow(&self) -> Option<&Workflow> {
+        match &self.task {
+            Task::Workflow(workflow) => Some(workflow),
+            _ => None,
+        }
     }
 
     pub fn vm(&self) -> Option<VmId> {

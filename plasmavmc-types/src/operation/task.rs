@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::Workflow;
 use crate::{ImageName, OperationKind, PoolName, ShortName, VmId, VmName};
 
 /// What is to be done.
@@ -45,6 +46,7 @@ pub enum Task {
         target: ShortName,
         work: RepositoryWork,
     },
+    Workflow(Workflow),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -134,6 +136,7 @@ impl Task {
     pub const fn word(&self) -> &'static str {
         match self {
             Self::Lifecycle { kind, .. } => kind.word(),
+            Self::Workflow(workflow) => workflow.kind.word(),
             Self::PullImage { .. } => "pull",
             Self::CreateImage { .. } => "create",
             Self::ApplyEnvironment { .. } => "apply",
@@ -169,6 +172,7 @@ impl Task {
             Self::ApplyEnvironment { environment } => format!("environment {environment}"),
             Self::Lifecycle { name, .. } | Self::Disks { name, .. } => format!("VM {name}"),
             Self::Repository { target, .. } => format!("backup target {target}"),
+            Self::Workflow(workflow) => workflow.subject.clone(),
         }
     }
 }

@@ -177,9 +177,12 @@ impl HostedCluster {
 
     /// The same, with servers that have failpoints.
     pub fn build_mortal(size: usize) -> Result<Self> {
-        let mut cluster = Self::build(size)?;
-        cluster.programs = Programs::mortal()?;
-        Ok(cluster)
+        Self::build(size)?.with_failpoints()
+    }
+
+    pub fn with_failpoints(mut self) -> Result<Self> {
+        self.programs = Programs::mortal()?;
+        Ok(self)
     }
 
     /// Hosts with everything that a migration may meet: a shared pool, failpoints, and reboots.

@@ -14,8 +14,8 @@ const CAN_BE_CANCELLED = ['migrate', 'pull', 'create', 'start', 'apply', 'backup
 
 const dismissed = signal<string[]>([]);
 
-const objectOf = ({ vmName, image, parameters }: Operation) =>
-  vmName || image || parameters['environment'] || parameters['target'];
+const objectOf = ({ subject, vmName, image, parameters }: Operation) =>
+  subject || vmName || image || parameters['environment'] || parameters['target'];
 
 /** The server's advice names commands. For the most frequent failure, the page has its own. */
 function whyFailed({ reason, message }: OperationError): string {

@@ -4,7 +4,7 @@ import { useRef } from 'preact/hooks';
 import { api, pause } from '../api';
 import { hosts, isUnderWay, rows } from '../cluster';
 import { lines, parseSize } from '../format';
-import type { Operation } from '../gen/operation_pb';
+import { type Operation, Operation_State } from '../gen/operation_pb';
 import { AgentPolicy, Firmware } from '../gen/spec_pb';
 import { Check, Field, Form, Mistakes, useForm } from '../parts/form';
 import { Waiting, useLoaded } from '../parts/load';
@@ -135,12 +135,18 @@ export function NewVm() {
   // If the answer is lost, the same request does not make a second VM.
   const sent = useRef({ values: '', requestId: '' });
 
-  async function download({ image: name, pool }: Values) {
+  /** Shows the progress while the cluster pulls the image, until the VM exists. */
+  async function awaitImage(id: string) {
+    const isCreated = ({ items }: Operation) =>
+      items.some(({ action, state }) => action === 'create' && state === Operation_State.DONE);
     try {
-      for (pull.value = await api.images.pullImage({ name, pool }); isUnderWay(pull.value); await pause(500)) {
-        pull.value = await api.operations.getOperation({ id: pull.value.id });
-      }
-      Mistakes.check({ image: pull.value.error && `It could not be downloaded: ${pull.value.error.message}` });
+      do {
+        await pause(pull.value ? 500 : 0);
+        pull.value = await api.operations.getOperation({ id });
+      } while (isUnderWay(pull.value) && !isCreated(pull.value));
+      if (isCreated(pull.value)) return;
+      sent.current.values = '';
+      Mistakes.check({ image: `The VM was not created: ${pull.value.error?.message ?? 'cancelled'}` });
     } finally {
       pull.value = undefined;
     }
@@ -156,9 +162,10 @@ export function NewVm() {
       size: wrongSize(values.size),
       keys: wrongKey && 'Paste public keys, which begin like ssh-ed25519 AAAA.',
     });
-    if (!image) await download(values);
     if (!isRepeated) sent.current = { values: JSON.stringify(values), requestId: crypto.randomUUID() };
-    const { id } = await api.vms.createVm({ ...requestFor(values, isIso), requestId: sent.current.requestId });
+    const request = { ...requestFor(values, isIso), requestId: sent.current.requestId };
+    const { id, spec, operation } = await api.vms.createVm(request);
+    if (!spec) await awaitImage(operation);
     for (let ms = 0; ms < SHOWN_WITHIN_MS && rows.value.every((row) => row.id !== id); ms += 25) await pause(25);
     if (location.hash === '#/new') go(`vms/${id}`);
   }

@@ -7,6 +7,8 @@ mod describe;
 mod exec;
 mod files;
 
+use super::workflows::calls;
+use plasmavmc_proto::api::{Operation, PatchGuestsRequest};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -170,7 +172,7 @@ fn told(place: &Member, vm: VmId, machine: &Machine, channel: GuestChannel, heal
 }
 
 /// Calls the server of the VM's host, and returns its answer as it is, with its reason.
-async fn forward<T, F>(
+pub(super) async fn forward<T, F>(
     place: &Member,
     owner: &Owner,
     within: Duration,
@@ -235,6 +237,10 @@ macro_rules! streamed_from_its_host {
 
 #[tonic::async_trait]
 impl GuestService for Api {
+    async fn patch_guests(&self, request: Request<PatchGuestsRequest>) -> Result<Response<Operation>, Status> {
+        calls::patch(self, request).await
+    }
+
     async fn check_guest(&self, request: Request<CheckGuestRequest>) -> Result<Response<GuestHealth>, Status> {
         on_its_host!(self, request, check, check_guest, PEER_WITHIN)
     }

@@ -46,10 +46,7 @@ pub async fn anywhere(
     let asked = ask(&place.tls.connects, &address, PEER_WITHIN, |mut server| async move {
         server.create_image(backend.forwarded(request)).await
     });
-    asked.await.map_err(|status| ApiError::Elsewhere {
-        code: status.code(),
-        message: format!("host {host}, which has the disk: {}", status.message()),
-    })
+    asked.await.map_err(|status| ApiError::of_host(&host, status))
 }
 
 /// Makes the image on this host.

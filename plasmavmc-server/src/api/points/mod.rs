@@ -24,7 +24,7 @@ use plasmavmc_core::lifecycle::Rejection;
 use plasmavmc_storage::backup::BackupError;
 use plasmavmc_types::{Invalid, ShortName, VmId};
 
-pub use jobs::{DiskJob, run, schedule};
+pub use jobs::{DiskJob, run, schedule, task_of};
 
 use super::{ApiError, Member};
 use crate::chain::chain;

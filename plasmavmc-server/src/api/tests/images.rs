@@ -147,19 +147,18 @@ async fn a_clone_is_like_its_original_but_has_its_own_name_address_and_disk() {
         ..small("web")
     };
     let original = create::create(&cluster.backend, request, patient()).await.unwrap();
-    let cloned = async |name: &str, images: &[(&str, &str)]| {
-        let images = images.iter().map(|(disk, image)| (disk.to_string(), image.to_string()));
-        let request = api::CloneVmRequest {
-            id: "web".to_owned(),
-            name: name.to_owned(),
-            images: images.collect(),
-            powered_off: true,
-            ..Default::default()
-        };
-        clone::clone(&cluster.backend, request, patient()).await
+    let copy = Image {
+        digest: ImageDigest::new([7; 32]),
+        ..samples::image()
     };
-    check_fields(cloned("web2", &[]).await, &["disks[0]"]);
-    let clone = cloned("web2", &[("root", "copy")]).await.unwrap();
+    let cloned = async |name: &str, copy: Option<&Image>| {
+        let request = cluster
+            .cache
+            .read(|view| clone::request_for(view, original.id.parse().unwrap(), name, |_| copy))?;
+        create::create(&cluster.backend, request, patient()).await
+    };
+    check_fields(cloned("web2", None).await, &["disks[0]"]);
+    let clone = cloned("web2", Some(&copy)).await.unwrap();
     let hashes = cluster.cache.read(|view| {
         let cloud_inits = view.vm_records().filter_map(|record| record.spec().cloud_init.clone());
         cloud_inits.map(|known| known.password_hash).collect::<Vec<_>>()
@@ -173,16 +172,19 @@ async fn a_clone_is_like_its_original_but_has_its_own_name_address_and_disk() {
     };
     assert_eq!(
         (volume.volume.as_str(), is.disks[0].image.as_str()),
-        ("web2-root", "copy")
+        ("web2-root", "debian-12")
     );
     // Everything else is the same.
     is.name.clone_from(&was.name);
     is.nics.clone_from(&was.nics);
     is.disks[0].location.clone_from(&was.disks[0].location);
-    is.disks[0].image.clone_from(&was.disks[0].image);
+    assert_ne!(
+        std::mem::replace(&mut is.disks[0].backing, was.disks[0].backing.clone()),
+        was.disks[0].backing
+    );
     assert_eq!(is, was);
     // Together with the name of the disk, this one is too long for a volume.
-    cloned(&"a".repeat(63), &[("root", "copy")]).await.unwrap();
+    cloned(&"a".repeat(63), Some(&copy)).await.unwrap();
 }
 
 #[test]

@@ -71,13 +71,10 @@ async fn vms_of_others_do_not_exist_for_a_limited_user() {
     let other = made(&cluster, "other").await;
     let his = made_by(&bob, "his").await.unwrap();
     assert_eq!(his.spec.unwrap().labels, owned("bob").labels);
-    let copy = api::CloneVmRequest {
-        id: "his".to_owned(),
-        name: "copy".to_owned(),
-        powered_off: true,
-        ..Default::default()
-    };
-    let copy = clone::clone(&bob, copy, patient()).await.unwrap();
+    let copy = bob
+        .cache
+        .read(|view| clone::request_for(view, his.id.parse().unwrap(), "copy", |_| None));
+    let copy = create::create(&bob, copy.unwrap(), patient()).await.unwrap();
     assert_eq!(copy.spec.unwrap().labels, owned("bob").labels);
 
     for id in [other.name, other.id, other.vmid.to_string()] {

@@ -5,11 +5,13 @@ use std::num::NonZeroU64;
 
 use plasmavmc_core::code::Code;
 use plasmavmc_core::lifecycle::{Rejection, admit, admit_delete};
+use plasmavmc_core::operations::plans;
+use plasmavmc_core::operations::workflow::Builder;
 use plasmavmc_core::placement::lacks_at_home;
 use plasmavmc_core::view::{ClusterView, Heard};
 use plasmavmc_core::{migration, plan, points, visible};
 use plasmavmc_proto::api;
-use plasmavmc_types::{OperationId, OperationKind, VmId, VmName, VmRecord};
+use plasmavmc_types::{OperationId, OperationKind, Task, VmId, VmName, VmRecord};
 use uuid::Uuid;
 
 use super::wait_for_done;
@@ -17,13 +19,13 @@ use crate::api::backend::Backend;
 use crate::api::caller::Caller;
 use crate::api::error::ApiError;
 use crate::api::requests::Asked;
-use crate::api::{find_host, show};
+use crate::api::{find_host, operations};
 use crate::clock::wall_ms;
 use crate::failpoint;
-use crate::store::Transaction;
+use crate::store::{Transaction, new_operation_id};
 
 /// The longest timeout that a caller may give an operation.
-const LONGEST_S: u32 = 24 * 3600;
+pub const LONGEST_S: u32 = 24 * 3600;
 
 /// An action, and the VM it is for.
 #[derive(Debug, Clone)]
@@ -87,14 +89,10 @@ pub async fn act(backend: &Backend, order: Order, asked: Asked, caller: Caller) 
         return Err(ApiError::NeedsFullView("keep the disks of a VM that they delete"));
     }
     let id = begun(backend, &order, &asked).await?;
-    let operation = match order.waits {
-        true => Some(wait_for_done(backend, id, caller).await?),
-        false => None,
-    };
-    backend.cache.read(|view| match operation {
-        Some(operation) => Ok(show::operation(view, &operation)),
-        None => show::operation_by_id(view, id).ok_or_else(|| ApiError::OperationNotFound(id.to_string())),
-    })
+    if order.waits {
+        wait_for_done(backend, id, caller).await?;
+    }
+    operations::shown(backend, id)
 }
 
 /// The operation, begun by this call or by an earlier one with the same request id.
@@ -106,14 +104,21 @@ async fn begun(backend: &Backend, order: &Order, asked: &Asked) -> Result<Operat
             return Ok((None, first));
         }
         let vm = backend.find_vm(view, &order.vm)?;
-        let write = decide(backend, view, heard, order, id)?.requested_by(backend.requester.as_ref());
+        let write = match decide(backend, view, heard, order, id) {
+            Err(ApiError::Rejected(rejection)) if order.is_cold && rejection.reason == "VM_RUNNING" => {
+                let to = order.migration(view, vm, id)?.to;
+                let workflow = plans::cold_migration(Builder::new(&mut new_operation_id), view, vm, to);
+                backend.admit(view, id, Task::Workflow(workflow), backend.host)?
+            }
+            decided => decided?.requested_by(backend.requester.as_ref()),
+        };
         Ok((Some(asked.note(write, vm, Some(id))), id))
     });
     begun.await
 }
 
 /// Returns the transaction that begins an action, as the operation with this id.
-fn decide(
+pub fn decide(
     backend: &Backend,
     view: &ClusterView,
     heard: &Heard,

@@ -2,37 +2,92 @@
 
 use std::collections::BTreeSet;
 
-use plasmavmc_proto::api::{self, disk_location::Location};
-use plasmavmc_types::{Disk, DiskLocation, ShortName, VmSpec, Volume};
+use plasmavmc_core::operations::plans;
+use plasmavmc_core::operations::workflow::Builder;
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_proto::api::disk_location::Location;
+use plasmavmc_proto::api::{self};
+use plasmavmc_types::{
+    Checks, Disk, DiskLocation, Image, ImageName, Role, ShortName, VmId, VmName, VmRecord, VmSpec, Volume, Workflow,
+};
 use prost::Message;
+use uuid::Uuid;
 
-use super::create::create;
+use super::create::Creation;
+use super::images::file_of;
 use crate::api::backend::Backend;
-use crate::api::caller::Caller;
 use crate::api::error::ApiError;
+use crate::api::images::Expected;
+use crate::api::vms::limited::refuse_name;
+use crate::store::new_operation_id;
 
-pub async fn clone(backend: &Backend, request: api::CloneVmRequest, caller: Caller) -> Result<api::Vm, ApiError> {
-    backend.catch_up().await?;
-    let wanted = backend.cache.read(|view| {
-        let vm = backend.find_vm(view, &request.id)?;
-        let known = view.vms.get(&vm);
-        let record = known.and_then(|vm| vm.record.as_ref());
-        let record = record.ok_or_else(|| ApiError::VmNotFound(request.id.clone()))?;
-        let made = known.and_then(|vm| vm.status.as_ref());
-        let made = made.map(|status| &status.value.volumes);
-        alike(record.value.spec(), made.unwrap_or(&BTreeSet::new()), &request)
-    })?;
-    create(backend, wanted, caller).await
+const MAX_CLONES: u32 = 100;
+
+/// Checks everything that can be checked before a disk is copied.
+pub fn plan(
+    items: Builder<'_>,
+    backend: &Backend,
+    view: &ClusterView,
+    role: Role,
+    request: &api::CloneVmRequest,
+) -> Result<Workflow, ApiError> {
+    let mut checks = Checks::of("clone");
+    checks.require_range("count", request.count, 0..=MAX_CLONES);
+    checks.finish(())?;
+    let names = match request.count {
+        0 | 1 => vec![VmName::new(request.name.as_str())?],
+        count => (1..=count)
+            .map(|number| VmName::new(format!("{}-{number}", request.name)))
+            .collect::<Result<_, _>>()?,
+    };
+    let source = backend.find_vm(view, &request.id)?;
+    let placeholder = Expected::default().placeholder(ImageName::of_copy(new_operation_id()), String::new());
+    let first = request_for(view, source, names[0].as_str(), |_| Some(&placeholder))?;
+    let vm = VmId::from_uuid(Uuid::new_v4());
+    drop(Creation::new(backend, role, vm, new_operation_id()).decide(view, &first)?);
+    names
+        .iter()
+        .try_for_each(|name| refuse_name(&backend.scope, view, vm, name))?;
+    let record = record_of(view, source)?;
+    backend
+        .scope
+        .check_clones(view, vm, record.spec(), names.len() as u64)?;
+    Ok(plans::clone(items, view, record, &names, request.powered_off)?)
+}
+
+fn record_of(view: &ClusterView, vm: VmId) -> Result<&VmRecord, ApiError> {
+    let record = view.vms.get(&vm).and_then(|vm| vm.record.as_ref());
+    Ok(&record.ok_or_else(|| ApiError::VmNotFound(vm.to_string()))?.value)
+}
+
+/// The request that creates one clone. `copy_of` returns the image with the data of a disk.
+pub fn request_for<'a>(
+    view: &ClusterView,
+    source: VmId,
+    name: &str,
+    copy_of: impl Fn(&ShortName) -> Option<&'a Image>,
+) -> Result<api::CreateVmRequest, ApiError> {
+    let made = view
+        .vms
+        .get(&source)
+        .and_then(|vm| Some(&vm.status.as_ref()?.value.volumes));
+    alike(
+        record_of(view, source)?.spec(),
+        made.unwrap_or(&BTreeSet::new()),
+        name,
+        copy_of,
+    )
 }
 
 /// The same specification, without what only one VM can have. `made` are the volumes that were created for the VM.
-fn alike(
+fn alike<'a>(
     spec: &VmSpec,
     made: &BTreeSet<Volume>,
-    request: &api::CloneVmRequest,
+    name: &str,
+    copy_of: impl Fn(&ShortName) -> Option<&'a Image>,
 ) -> Result<api::CreateVmRequest, ApiError> {
     let mut wanted = api::VmSpec::from(spec);
-    wanted.name.clone_from(&request.name);
+    name.clone_into(&mut wanted.name);
     for nic in &mut wanted.nics {
         nic.mac.clear();
         nic.address.clear();
@@ -61,10 +116,11 @@ fn alike(
         }
         let own = known.own_volume();
         let own = own.ok_or_else(|| refuse(format!("is {}, which only one VM can write", known.location)))?;
-        let image = request.images.get(known.name.as_str());
-        let image = image.ok_or_else(|| refuse(format!("is {}, and `images` names no image for it", known.name)))?;
+        let image = copy_of(&known.name);
+        let image =
+            image.ok_or_else(|| refuse(format!("is {}, which was added while the VM was copied", known.name)))?;
         // A long name leaves no room for that of the disk. Files of the same name differ by the ids of their VMs.
-        let volume = ShortName::new(format!("{}-{}", request.name, known.name));
+        let volume = ShortName::new(format!("{name}-{}", known.name));
         let volume = api::Volume {
             pool: own.pool.to_string(),
             volume: volume.unwrap_or(own.volume).to_string(),
@@ -72,20 +128,17 @@ fn alike(
         disk.location = Some(api::DiskLocation {
             location: Some(Location::Volume(volume)),
         });
-        disk.image.clone_from(image);
         disk.set_format(api::DiskFormat::Qcow2);
-        disk.backing.clear();
+        // `image` stays that of the original: the copy is temporary, and no other cluster could pull it.
+        disk.backing = vec![api::BackingImage {
+            location: Some(file_of(image, own.pool.to_string())),
+            format: api::DiskFormat::Qcow2.into(),
+        }];
         disk.kept_from.clear();
     }
     // The fields of a specification have the same numbers in both messages; a test compares them.
-    let wanted = api::CreateVmRequest::decode(wanted.encode_to_vec().as_slice())
-        .map_err(|error| ApiError::Internal(format!("a specification does not read as a request: {error}")))?;
-    Ok(api::CreateVmRequest {
-        powered_off: request.powered_off,
-        wait: request.wait,
-        request_id: request.request_id.clone(),
-        ..wanted
-    })
+    api::CreateVmRequest::decode(wanted.encode_to_vec().as_slice())
+        .map_err(|error| ApiError::Internal(format!("a specification does not read as a request: {error}")))
 }
 
 /// Whether the disk was created for its VM, which may only read it by now.
@@ -115,14 +168,10 @@ mod tests {
         fields.disks = vec![tools];
         fields.protected = true;
         let spec = VmSpec::new(fields).unwrap();
-        let request = api::CloneVmRequest {
-            name: "web2".to_owned(),
-            ..Default::default()
-        };
-        let shared = alike(&spec, &BTreeSet::new(), &request).unwrap();
+        let shared = alike(&spec, &BTreeSet::new(), "twin", |_| None).unwrap();
         assert_eq!(shared.disks, api::VmSpec::from(&spec).disks);
         assert!(!shared.protected, "nobody has protected the clone");
-        let refused = alike(&spec, &made, &request).unwrap_err().to_string();
+        let refused = alike(&spec, &made, "twin", |_| None).unwrap_err().to_string();
         assert!(refused.contains("disks[tools].read_only=false"), "{refused}");
     }
 }

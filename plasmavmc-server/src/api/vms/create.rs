@@ -149,7 +149,7 @@ impl<'a> Creation<'a> {
     }
 }
 
-fn asked(request: &api::CreateVmRequest) -> Result<Asked, ApiError> {
+pub(super) fn asked(request: &api::CreateVmRequest) -> Result<Asked, ApiError> {
     let content = api::CreateVmRequest {
         wait: false,
         request_id: String::new(),

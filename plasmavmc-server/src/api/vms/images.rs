@@ -2,7 +2,8 @@
 //! in CD-ROM drives.
 
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_proto::api::{self, disk_location::Location};
+use plasmavmc_proto::api::disk_location::Location;
+use plasmavmc_proto::api::{self};
 use plasmavmc_types::{Image, ImageName};
 
 use crate::api::images::USUAL_POOL;
@@ -78,7 +79,7 @@ fn take_isos(view: &ClusterView, spec: &mut api::VmSpec) -> Vec<(String, String)
     problems
 }
 
-fn file_of(image: &Image, pool: String) -> api::DiskLocation {
+pub fn file_of(image: &Image, pool: String) -> api::DiskLocation {
     let file = api::Volume {
         pool,
         volume: image.digest.volume().to_string(),

@@ -1,5 +1,6 @@
 //! What a user who is limited to the VMs with one label may not do with them.
 
+use plasmavmc_core::operations::workflow::planned_vms;
 use plasmavmc_core::scope::Scope;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_types::{Disk, DiskLocation, ImageDigest, VmId, VmName, VmSpec};
@@ -66,6 +67,9 @@ fn pool_files(spec: &VmSpec) -> Vec<&DiskLocation> {
 /// Refuses a name that another VM has. Only those who see that VM are told to change or delete it.
 pub fn refuse_name(scope: &Scope, view: &ClusterView, vm: VmId, name: &VmName) -> Result<(), ApiError> {
     match view.names.get(name).filter(|owner| owner.value != vm) {
+        None if planned_vms(view).any(|(other, planned, _)| other != vm && planned == name.as_str()) => {
+            Err(ApiError::NameHidden(name.to_string()))
+        }
         None => Ok(()),
         Some(owner) if scope.sees(view, owner.value) => Err(ApiError::NameTaken(name.to_string())),
         Some(_) => Err(ApiError::NameHidden(name.to_string())),

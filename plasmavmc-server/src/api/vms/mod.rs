@@ -3,6 +3,7 @@
 //! ```text
 //!   create    a new VM: record, name, number, request and operation in one transaction
 //!   images    disks that are made from an image of the cluster
+//!   pull_first  a new VM whose image the cluster does not have yet
 //!   clone     a new VM with the specification of another one
 //!   reach     what an operator may not give a VM
 //!   limited   what a user who sees only VMs with one label may not do
@@ -20,6 +21,7 @@ pub mod create;
 mod images;
 mod limited;
 pub mod planned;
+pub mod pull_first;
 mod reach;
 pub mod read;
 mod recover;

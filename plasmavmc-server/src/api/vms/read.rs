@@ -2,7 +2,8 @@
 
 use std::ops::Bound;
 
-use plasmavmc_core::view::Stored;
+use plasmavmc_core::operations::workflow::planned_vms;
+use plasmavmc_core::view::{ClusterView, Stored};
 use plasmavmc_core::{explain, placement};
 use plasmavmc_proto::api;
 use plasmavmc_types::VmNumber;
@@ -26,7 +27,10 @@ pub async fn get(backend: &Backend, request: api::GetVmRequest) -> Result<api::V
         backend.catch_up().await?;
     }
     backend.look(|view, heard| {
-        let id = backend.find_vm(view, &request.id)?;
+        let id = match backend.find_vm(view, &request.id) {
+            Ok(id) => id,
+            Err(error) => return pending(backend, view, &request.id).ok_or(error),
+        };
         let vm = Showing::new(view, heard).vm(id);
         vm.ok_or(ApiError::VmNotFound(request.id))
     })
@@ -146,5 +150,19 @@ pub async fn explain(backend: &Backend, request: api::ExplainVmRequest) -> Resul
                 .map(|operation| show::operation(view, operation))
                 .collect(),
         })
+    })
+}
+
+/// A VM that an operation of the caller is going to create.
+fn pending(backend: &Backend, view: &ClusterView, reference: &str) -> Option<api::Vm> {
+    let mut planned = planned_vms(view).filter(|(.., operation)| backend.scope.lists(view, operation));
+    let (vm, name, operation) = planned.find(|(vm, name, _)| *name == reference || vm.to_string() == reference)?;
+    Some(api::Vm {
+        id: vm.to_string(),
+        name: name.to_owned(),
+        state: api::vm::State::Pending.into(),
+        reason: "waiting for the image of its disk".to_owned(),
+        operation: operation.id.to_string(),
+        ..api::Vm::default()
     })
 }

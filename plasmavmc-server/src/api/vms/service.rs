@@ -17,9 +17,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::act::{Order, act};
-use super::{clone, create, read, recover, update, watch};
+use super::{pull_first, read, recover, update, watch};
 use crate::api::caller::Caller;
 use crate::api::requests::Asked;
+use crate::api::workflows::calls;
 use crate::api::{Api, connect, console, telemetry};
 
 /// An order from a request that has an id, and may wait and be repeated.
@@ -59,14 +60,16 @@ pub fn hide_from(role: Role, spec: &mut api::VmSpec) {
 impl VmService for Api {
     async fn create_vm(&self, request: Request<CreateVmRequest>) -> Result<Response<Vm>, Status> {
         let caller = Caller::of(&request);
-        let vm = create::create(&self.backend(&request)?, request.into_inner(), caller).await?;
+        let vm = pull_first::create(&*self.place()?, &self.backend(&request)?, request.into_inner(), caller).await?;
         Ok(Response::new(vm))
     }
 
-    async fn clone_vm(&self, request: Request<CloneVmRequest>) -> Result<Response<Vm>, Status> {
-        let caller = Caller::of(&request);
-        let vm = clone::clone(&self.backend(&request)?, request.into_inner(), caller).await?;
-        Ok(Response::new(vm))
+    async fn clone_vm(&self, request: Request<CloneVmRequest>) -> Result<Response<Operation>, Status> {
+        calls::clone(self, request).await
+    }
+
+    async fn power_vms(&self, request: Request<api::PowerVmsRequest>) -> Result<Response<Operation>, Status> {
+        calls::power(self, request).await
     }
 
     async fn get_vm(&self, request: Request<GetVmRequest>) -> Result<Response<Vm>, Status> {

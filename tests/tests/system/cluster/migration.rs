@@ -6,7 +6,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
-use plasmavmc_proto::api::{CancelOperationRequest, Vm, operation, vm::State};
+use plasmavmc_proto::api::vm::State;
+use plasmavmc_proto::api::{CancelOperationRequest, Vm, operation};
 use plasmavmc_tests::cluster::ha::migration::{Disks, Guest, HOSTS, SETTLES, begin, form, qemus_of};
 use plasmavmc_tests::cluster::ha::replicas::hosts_of;
 use plasmavmc_tests::cluster::{HostedCluster, in_network, until};
@@ -329,7 +330,7 @@ mod slow {
             .await?;
             guest.check().await?;
 
-            typed(cluster, "vm migrate guest-0 --cold", true, "runs again").await?;
+            typed(cluster, "vm migrate guest-0 --cold", true, "start guest-0: it runs").await?;
             guest.settle(cluster).await?;
             ensure!(guest.vm.host == cluster.name(replica) && guest.journal.said().boots == 2);
 

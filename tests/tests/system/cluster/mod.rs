@@ -24,6 +24,7 @@ mod life;
 mod migration;
 mod moving_in;
 mod one_way;
+mod operations;
 mod page;
 mod partition;
 mod private_network;

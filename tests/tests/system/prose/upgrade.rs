@@ -33,12 +33,9 @@ fn with_a_drain(home: &Home, package: &Path, counts: [u64; 3]) -> Result<()> {
     let before = home.qemus(1);
     repack(home, package, "0.1.2")?;
     let said = home.type_in(&here(
-        "plasmavmc cluster upgrade plasmavmc_0.1.2_amd64.deb --host beta --drain --yes",
+        "plasmavmc cluster upgrade plasmavmc_0.1.2_amd64.deb --host beta --drain --yes; plasmavmc vm list --host beta",
     ))?;
-    ensure!(
-        said.contains("on-beta: it runs on beta") && home.qemus(1) != before,
-        "{said}"
-    );
+    ensure!(said.contains("on-beta ") && home.qemus(1) != before, "{said}");
     have(home, ["0.1.1", "0.1.2", "0.1.1"])?;
     counted(home, counts).map(drop)
 }

@@ -21,9 +21,7 @@ use plasmavmc_proto::api::{
     self, CreateVmRequest, DeclaredEnvironment, PlanEnvironmentRequest, PlannedChange, PullImageRequest,
     UpdateNetworkRequest,
 };
-use plasmavmc_types::{
-    Checks, Environment, EnvironmentObject, Image, ImageDigest, ImageName, Role, ShortName, VmId, VmSpec,
-};
+use plasmavmc_types::{Checks, Environment, EnvironmentObject, Image, ImageName, Role, ShortName, VmId, VmSpec};
 use prost::Message;
 use sha2::{Digest, Sha256};
 
@@ -358,18 +356,7 @@ impl Planning<'_> {
                     continue;
                 }
             };
-            let image = Image {
-                name: name.clone(),
-                digest: ImageDigest::new([0; 32]),
-                // Disks of any size can be made from it, until its own is known.
-                size_mb: 1,
-                file_bytes: 0,
-                source: wanted.url.clone(),
-                published: String::new(),
-                user: expected.user,
-                created_at_ms: 0,
-                iso: expected.iso,
-            };
+            let image = expected.placeholder(name.clone(), wanted.url.clone());
             self.draft.put(image.into(), 0);
             let from = match wanted.url.as_str() {
                 "" => "its publisher",

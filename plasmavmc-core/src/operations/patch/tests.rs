@@ -1,4 +1,4 @@
-use plasmavmc_proto::api::VmSpec;
+use plasmavmc_types::{GuestPatch, PatchProgress, RebootPolicy};
 
 use super::*;
 
@@ -9,31 +9,31 @@ fn units(names: &[&str]) -> BTreeSet<String> {
 #[test]
 fn what_a_guest_prints_is_understood() {
     let table = [
-        ("packages=none\n", Seen::default()),
+        ("packages=none\n", Inspection::default()),
         (
             "work=yes\n",
-            Seen {
+            Inspection {
                 is_working: true,
-                ..Seen::default()
+                ..Inspection::default()
             },
         ),
         (
             "blocked=apt-get is at work\n",
-            Seen {
+            Inspection {
                 blocked: Some("apt-get is at work".to_owned()),
-                ..Seen::default()
+                ..Inspection::default()
             },
         ),
         (
             "failed=a.service\nroom=900 /\nroom=40 /boot\n\
              packages=apt\nupdates=7\nreboot=needed\nreboot=expected\nnew=1\n",
-            Seen {
+            Inspection {
                 has_packages: true,
                 updates: 7,
                 reboot: Reboot::Needed,
                 room: vec![(900, "/".to_owned()), (40, "/boot".to_owned())],
                 failed_units: units(&["a.service"]),
-                ..Seen::default()
+                ..Inspection::default()
             },
         ),
     ];
@@ -46,7 +46,7 @@ fn what_a_guest_prints_is_understood() {
 fn work_that_left_no_result_was_interrupted() {
     let check = |output, expected: &str| {
         let said = match read_work(output) {
-            Work::GoesOn => "goes on".to_owned(),
+            Work::Running => "goes on".to_owned(),
             Work::Done => "done".to_owned(),
             Work::Failed(why) => why,
         };
@@ -63,41 +63,6 @@ fn work_that_left_no_result_was_interrupted() {
 }
 
 #[test]
-fn a_sick_guest_is_not_touched_but_units_may_have_failed_before() {
-    use guest_part::State::{Broken, Ok, Unknown};
-    let health = |name: &str, state: guest_part::State| GuestHealth {
-        parts: vec![GuestPart {
-            name: name.to_owned(),
-            state: state.into(),
-            problem: "it is silent".to_owned(),
-            ..GuestPart::default()
-        }],
-        ..GuestHealth::default()
-    };
-    for (name, state, is_ill) in [
-        ("agent", Ok, false),
-        ("agent", Unknown, true),
-        ("agent", Broken, true),
-        ("shutdown", Unknown, false),
-        ("shutdown", Broken, true),
-        ("systemd", Broken, false),
-    ] {
-        let problem = illness(&health(name, state));
-        assert_eq!(problem.is_some(), is_ill, "{name} {state:?}: {problem:?}");
-    }
-    let before = Seen {
-        failed_units: units(&["old.service"]),
-        ..Seen::default()
-    };
-    let after = Seen {
-        failed_units: units(&["new.service", "old.service"]),
-        ..Seen::default()
-    };
-    assert_eq!(newly_failed(&before, &before), None);
-    assert!(newly_failed(&before, &after).unwrap().ends_with(": new.service"));
-}
-
-#[test]
 fn an_update_needs_room_where_packages_and_kernels_go() {
     for (mb, place, is_enough) in [
         (499, "/", false),
@@ -105,9 +70,9 @@ fn an_update_needs_room_where_packages_and_kernels_go() {
         (149, "/boot", false),
         (150, "/boot", true),
     ] {
-        let seen = Seen {
+        let seen = Inspection {
             room: vec![(10_000, "/var".to_owned()), (mb, place.to_owned())],
-            ..Seen::default()
+            ..Inspection::default()
         };
         assert_eq!(lack_of_room(&seen).is_none(), is_enough, "{mb} {place}");
     }
@@ -115,7 +80,7 @@ fn an_update_needs_room_where_packages_and_kernels_go() {
 
 #[test]
 fn a_guest_is_rebooted_only_if_that_is_needed_or_wanted() {
-    use RebootWhen::{Always, IfNeeded, Never};
+    use RebootPolicy::{Always, IfNeeded, Never};
     for (when, reboot, has_updated, expected) in [
         (IfNeeded, Reboot::No, true, false),
         (IfNeeded, Reboot::Expected, true, false),
@@ -125,27 +90,50 @@ fn a_guest_is_rebooted_only_if_that_is_needed_or_wanted() {
         // Running the command again must not reboot the guest again.
         (Always, Reboot::No, false, false),
     ] {
-        let seen = Seen {
+        let seen = Inspection {
             reboot,
-            ..Seen::default()
+            ..Inspection::default()
         };
         assert_eq!(is_rebooted(when, &seen, has_updated), expected, "{when:?} {reboot:?}");
     }
 }
 
 #[test]
-fn a_vm_that_is_off_or_has_no_agent_is_left_out() {
-    let vm = |state: State, policy| {
-        let mut spec = VmSpec::default();
-        spec.set_agent(policy);
-        let mut vm = Vm {
-            spec: Some(spec),
-            ..Vm::default()
+fn the_phases_follow_from_the_inspections() {
+    let run = |is_dry_run, outputs: &[&str]| {
+        let mut patch = GuestPatch {
+            vm: crate::samples::vm_id(1),
+            is_dry_run,
+            reboot: RebootPolicy::IfNeeded,
+            snapshot: None,
+            progress: PatchProgress::default(),
         };
-        vm.set_state(state);
-        left_out(&vm)
+        let mut phases = Vec::new();
+        for output in outputs {
+            patch.progress = advance(&patch, &read(output), "boot")?;
+            phases.push(patch.progress.phase);
+        }
+        Ok::<_, String>(format!("{phases:?}"))
     };
-    assert_eq!(vm(State::Running, AgentPolicy::Required), None);
-    assert_eq!(vm(State::Stopped, AgentPolicy::Required).as_deref(), Some("is stopped"));
-    assert!(vm(State::Running, AgentPolicy::None).unwrap().contains("--agent none"));
+    for (is_dry_run, outputs, expected) in [
+        (false, &["updates=0"][..], "[Done]"),
+        (true, &["updates=3\nreboot=needed"], "[Done]"),
+        (
+            false,
+            &["updates=3", "reboot=needed", "reboot=needed"],
+            "[Install, Reboot, Done]",
+        ),
+        (false, &["reboot=needed", ""], "[Reboot, Done]"),
+        (false, &["updates=3\nfailed=old", "failed=old"], "[Install, Done]"),
+        (
+            false,
+            &["updates=3\nfailed=old", "reboot=needed", "failed=old\nfailed=new"],
+            "since the update: new",
+        ),
+        (false, &["updates=3", "updates=3"], "none of the updates"),
+        (false, &["updates=3\nroom=10 /"], "only 10 MB"),
+    ] {
+        let found = run(is_dry_run, outputs).unwrap_or_else(|problem| problem);
+        assert!(found.contains(expected), "{outputs:?}: {found}");
+    }
 }

@@ -1,0 +1,200 @@
+//! The items that each kind of workflow consists of.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use plasmavmc_types::{
+    GuestPatch, HostId, OperationKind, PatchProgress, Probe, RebootPolicy, VmId, VmName, VmRecord, WorkAction,
+    Workflow, WorkflowKind,
+};
+
+use super::workflow::{Builder, end_item};
+use crate::lifecycle::Rejection;
+use crate::migration::balance;
+use crate::originals::original;
+use crate::view::{ClusterView, Heard};
+use crate::visible;
+
+/// A host takes eight imports into a pool at once, including those of others.
+const PARALLEL_COPIES: usize = 4;
+const PARALLEL_DRY_RUNS: usize = 4;
+
+/// A VM, after the length of the longest chain of dependencies below it.
+pub type Ranked<'a> = (usize, &'a VmRecord);
+
+/// Sorts VMs by their dependencies, also those through VMs that are not selected, and then by priority and name.
+pub fn in_dependency_order(view: &ClusterView, is_selected: impl Fn(&VmRecord) -> bool) -> Vec<Ranked<'_>> {
+    let mut levels: BTreeMap<VmId, usize> = BTreeMap::new();
+    // The number of rounds is limited, because dependencies may form a cycle.
+    for _ in view.vm_records() {
+        let mut is_settled = true;
+        for record in view.vm_records() {
+            let below = record
+                .spec()
+                .depends_on
+                .iter()
+                .filter_map(|needed| levels.get(&needed.vm));
+            let level = below.max().map_or(0, |highest| highest + 1);
+            is_settled &= levels.insert(record.id(), level) == Some(level);
+        }
+        if is_settled {
+            break;
+        }
+    }
+    let selected = view
+        .vm_records()
+        .filter(|record| !record.is_deleted() && is_selected(record));
+    let mut ranked: Vec<Ranked<'_>> = selected.map(|record| (levels[&record.id()], record)).collect();
+    ranked.sort_by_key(|(level, record)| (*level, Reverse(record.spec().priority), &record.spec().name));
+    ranked
+}
+
+fn subject_of(vms: &[Ranked<'_>]) -> String {
+    match vms {
+        [(_, only)] => only.spec().name.to_string(),
+        vms => format!("{} VMs", vms.len()),
+    }
+}
+
+/// A start, stop, reboot or restart of several VMs.
+#[derive(Debug, Clone)]
+pub struct PowerOptions {
+    pub kind: OperationKind,
+    pub timeout_s: u32,
+    /// What each guest has to pass before the next VM.
+    pub probes: Vec<Probe>,
+    pub probe_timeout_s: u32,
+}
+
+pub fn power(mut items: Builder<'_>, view: &ClusterView, mut vms: Vec<Ranked<'_>>, options: &PowerOptions) -> Workflow {
+    let PowerOptions { kind, timeout_s, .. } = *options;
+    if matches!(kind, OperationKind::Stop { .. }) {
+        vms.reverse();
+    }
+    for (_, record) in &vms {
+        let (vm, name) = (record.id(), &record.spec().name);
+        let item = items.then(name, WorkAction::Lifecycle { vm, kind, timeout_s });
+        if kind != OperationKind::Start && vms.len() > 1 && visible::is_off(&view.vms[&vm]) {
+            end_item(item, &Ok("skipped: already stopped".to_owned()));
+            continue;
+        }
+        for probe in options.probes.iter().cloned() {
+            items.then(
+                name,
+                WorkAction::Probe {
+                    vm,
+                    probe,
+                    timeout_s: options.probe_timeout_s,
+                },
+            );
+        }
+    }
+    items.build(WorkflowKind::Lifecycle(kind), subject_of(&vms), 1)
+}
+
+/// Stops a VM, moves it, and starts it again: on its old host, if the move fails.
+pub fn cold_migration(mut items: Builder<'_>, view: &ClusterView, vm: VmId, to: Option<HostId>) -> Workflow {
+    let name = view.vm_name(vm);
+    let lifecycle = |kind| WorkAction::Lifecycle { vm, kind, timeout_s: 0 };
+    items.then(&name, lifecycle(OperationKind::Stop { force: false }));
+    items.then(&name, WorkAction::Migrate { vm, to, is_cold: true });
+    items.then(&name, lifecycle(OperationKind::Start)).is_cleanup = true;
+    items.build(WorkflowKind::Lifecycle(OperationKind::Migrate), name, 1)
+}
+
+pub fn balance(mut items: Builder<'_>, view: &ClusterView, heard: &Heard) -> Workflow {
+    for proposal in balance::propose(view, heard) {
+        items.then(
+            view.vm_name(proposal.vm),
+            WorkAction::Migrate {
+                vm: proposal.vm,
+                to: Some(proposal.to),
+                is_cold: false,
+            },
+        );
+    }
+    items.build(WorkflowKind::Balance, "the cluster", 1)
+}
+
+/// Copies the disks of a VM into temporary images, and creates VMs from these.
+pub fn clone(
+    mut items: Builder<'_>,
+    view: &ClusterView,
+    source: &VmRecord,
+    names: &[VmName],
+    powered_off: bool,
+) -> Result<Workflow, Rejection> {
+    let spec = source.spec();
+    for disk in spec.written_disks() {
+        original(view, source.id(), disk.name.as_str())?;
+        items
+            .then(
+                &spec.name,
+                WorkAction::CopyDisk {
+                    vm: source.id(),
+                    generation: source.generation().get(),
+                    disk: disk.name.clone(),
+                },
+            )
+            .stage = 0;
+    }
+    let mut creations = Vec::new();
+    for name in names {
+        let vm = VmId::from_uuid(items.new_id().as_uuid());
+        creations.push((
+            name,
+            items
+                .then(
+                    name,
+                    WorkAction::CloneVm {
+                        vm,
+                        source: source.id(),
+                        powered_off,
+                    },
+                )
+                .id,
+        ));
+    }
+    for (name, operation) in creations.into_iter().filter(|_| !powered_off) {
+        items.then(name, WorkAction::Await { operation });
+    }
+    Ok(items.build(WorkflowKind::Clone, &spec.name, PARALLEL_COPIES))
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct PatchOptions {
+    pub is_dry_run: bool,
+    pub parallel: usize,
+    pub snapshot: bool,
+    pub reboot: RebootPolicy,
+    /// The VM in which the client runs. It comes last and is not rebooted.
+    pub client_vm: Option<VmId>,
+}
+
+/// Each level of dependencies is a stage, so a VM never changes together with one that it depends on.
+pub fn patch(mut items: Builder<'_>, mut vms: Vec<Ranked<'_>>, options: PatchOptions) -> Workflow {
+    let is_client = |record: &VmRecord| Some(record.id()) == options.client_vm;
+    let last_stage = vms.last().map_or(0, |(level, _)| level + 1);
+    vms.sort_by_key(|(_, record)| is_client(record));
+    for (level, record) in &vms {
+        let (stage, reboot) = if is_client(record) {
+            (last_stage, RebootPolicy::Never)
+        } else {
+            (*level, options.reboot)
+        };
+        let patch = GuestPatch {
+            vm: record.id(),
+            is_dry_run: options.is_dry_run,
+            reboot,
+            snapshot: options.snapshot.then(|| items.new_id()),
+            progress: PatchProgress::default(),
+        };
+        items.then(&record.spec().name, WorkAction::Patch(patch)).stage = if options.is_dry_run { 0 } else { stage };
+    }
+    let parallel = if options.is_dry_run {
+        PARALLEL_DRY_RUNS
+    } else {
+        options.parallel
+    };
+    items.build(WorkflowKind::Patch, subject_of(&vms), parallel)
+}

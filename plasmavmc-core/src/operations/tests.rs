@@ -1,0 +1,212 @@
+use plasmavmc_types::{
+    Dependency, DependencyReached, Image, ImageName, OperationKind, RebootPolicy, Requester, Role, Workflow,
+};
+
+use super::plans::{PatchOptions, PowerOptions};
+use super::workflow::{Builder, Next};
+use super::*;
+use crate::samples::{Cluster, NOW_MS, host_id, image, operation_id, vm_id};
+
+/// vm1 needs vm3, which needs vm2. vm4 needs nothing.
+fn shop() -> Cluster {
+    let needs = |vm| {
+        vec![Dependency {
+            vm: vm_id(vm),
+            until: DependencyReached::Running,
+        }]
+    };
+    Cluster::of_hosts(2)
+        .with_vm(2)
+        .with_vm(4)
+        .with_vm_of(3, |spec| spec.depends_on = needs(2))
+        .with_vm_of(1, |spec| spec.depends_on = needs(3))
+}
+
+fn planned(plan: impl FnOnce(Builder<'_>, &ClusterView) -> Workflow) -> Operation {
+    let mut ids = (100..).map(operation_id);
+    let workflow = plan(Builder::new(&mut || ids.next().unwrap()), &shop().view);
+    Operation::new(operation_id(1), Task::Workflow(workflow), NOW_MS, HOUR_MS)
+}
+
+fn patch(client_vm: Option<u32>) -> Operation {
+    let options = PatchOptions {
+        is_dry_run: false,
+        parallel: 3,
+        snapshot: false,
+        reboot: RebootPolicy::IfNeeded,
+        client_vm: client_vm.map(vm_id),
+    };
+    planned(|items, view| plans::patch(items, plans::in_dependency_order(view, |_| true), options))
+}
+
+/// Lists the items that run, round by round, and the end. The item `trouble` fails, or the user cancels during it.
+fn trace(mut operation: Operation, trouble: &str, cancels: bool) -> String {
+    let mut rounds = Vec::new();
+    loop {
+        let items = match workflow::next(&operation, NOW_MS) {
+            Next::Run(items) => items,
+            Next::End(outcome) => {
+                return format!(
+                    "{} => {}",
+                    rounds.join("; "),
+                    outcome.map_or_else(|error| error.message, |_| "done".to_owned())
+                );
+            }
+        };
+        let mut round = Vec::new();
+        for item in items {
+            let name = format!("{} {}", item.action.word(), item.subject);
+            operation.cancel_requested |= cancels && name == trouble;
+            let outcome = if name == trouble && !cancels {
+                Err(Code::Internal.error("TEST", "broken"))
+            } else {
+                Ok(String::new())
+            };
+            workflow::end_item(workflow::item_mut(&mut operation, item.id).unwrap(), &outcome);
+            round.push(name);
+        }
+        rounds.push(round.join(", "));
+    }
+}
+
+#[test]
+fn items_run_in_the_order_of_dependencies_and_only_cleanups_follow_a_failure() {
+    let power = |kind| {
+        planned(|items, view| {
+            let options = PowerOptions {
+                kind,
+                timeout_s: 0,
+                probes: Vec::new(),
+                probe_timeout_s: 0,
+            };
+            plans::power(
+                items,
+                view,
+                plans::in_dependency_order(view, |record| record.id() != vm_id(3)),
+                &options,
+            )
+        })
+    };
+    let cold = || planned(|items, view| plans::cold_migration(items, view, vm_id(1), None));
+    for (operation, trouble, cancels, expected) in [
+        (
+            power(OperationKind::Start),
+            "",
+            false,
+            "start vm2; start vm4; start vm1 => done",
+        ),
+        (
+            power(OperationKind::Stop { force: false }),
+            "stop vm4",
+            false,
+            "stop vm1; stop vm4 => halted at vm4: broken",
+        ),
+        (
+            patch(None),
+            "patch vm3",
+            false,
+            "patch vm2, patch vm4; patch vm3 => halted at vm3: broken",
+        ),
+        (
+            patch(Some(4)),
+            "patch vm4",
+            true,
+            "patch vm2; patch vm3; patch vm1; patch vm4 => done",
+        ),
+        (
+            cold(),
+            "migrate vm1",
+            false,
+            "stop vm1; migrate vm1; start vm1 => halted at vm1: broken",
+        ),
+        (
+            cold(),
+            "stop vm1",
+            true,
+            "stop vm1; start vm1 => the operation was cancelled",
+        ),
+    ] {
+        assert_eq!(trace(operation, trouble, cancels), expected);
+    }
+}
+
+#[test]
+fn only_a_workflow_survives_its_process_and_its_host() {
+    let cluster = shop()
+        .with_job(1, 1, |_| ())
+        .with_job(2, 1, |it| it.task = patch(None).task);
+    let fates = |view: &ClusterView, host| {
+        [1, 2].map(|id| {
+            let operation = &view.operations[&operation_id(id)].value;
+            (
+                takeover(view, operation, host_id(host)),
+                orphaned(view, operation, NOW_MS).is_some(),
+            )
+        })
+    };
+    assert_eq!(
+        fates(&cluster.view, 1),
+        [(Some(Takeover::Fail), false), (Some(Takeover::Run), false)]
+    );
+    assert_eq!(fates(&cluster.view, 2), [(None, false), (None, false)]);
+    let lost = cluster.without_host(1).view;
+    assert_eq!(fates(&lost, 2), [(None, true), (Some(Takeover::Run), false)]);
+    assert_eq!(guard(&lost, operation_id(2), host_id(1), NOW_MS), Err(interrupted()));
+}
+
+#[test]
+fn the_host_ends_an_operation_at_its_deadline_and_the_controller_later() {
+    let mut operation = patch(None);
+    let ends = |operation: &Operation, at_ms| {
+        (
+            interruption(operation, at_ms).is_some(),
+            orphaned(&shop().view, operation, at_ms).is_some(),
+        )
+    };
+    assert_eq!(ends(&operation, NOW_MS + HOUR_MS - 1), (false, false));
+    assert_eq!(ends(&operation, NOW_MS + HOUR_MS), (true, false));
+    assert_eq!(ends(&operation, NOW_MS + HOUR_MS + GRACE_MS), (true, true));
+    operation.deadline_ms = 0;
+    assert_eq!(ends(&operation, u64::MAX), (false, false));
+}
+
+#[test]
+fn temporary_images_go_with_their_workflow() {
+    let mut view = shop().with_job(1, 1, |it| it.task = patch(None).task).view;
+    let [needed, abandoned] = [100, 999].map(|item| ImageName::of_copy(operation_id(item)));
+    for name in [
+        needed.clone(),
+        abandoned.clone(),
+        ImageName::new("copy-of-web").unwrap(),
+    ] {
+        view.put(Image { name, ..image() }.into(), 1);
+    }
+    assert_eq!(workflow::sweep(&view, NOW_MS).deletes, [Key::Image(abandoned)]);
+    assert_eq!(
+        finish(&view, &view.operations[&operation_id(1)], &Err(cancelled()), NOW_MS).deletes,
+        [Key::Image(needed)]
+    );
+}
+
+#[test]
+fn a_guest_is_patched_by_one_workflow_at_a_time_and_for_no_user_who_is_gone() {
+    let view = shop().with_job(1, 1, |it| it.task = patch(None).task).view;
+    assert_eq!(
+        workflow::check(&view, patch(None).workflow().unwrap(), None)
+            .unwrap_err()
+            .operation,
+        Some(operation_id(1))
+    );
+    let may = |name: &str| {
+        workflow::rights(
+            &view,
+            Some(&Requester {
+                name: name.to_owned(),
+                role: Role::Admin,
+            }),
+            NOW_MS,
+        )
+        .is_ok()
+    };
+    assert!(may("root on h1") && !may("bob"));
+}

@@ -1,0 +1,95 @@
+//! The upgrade of one host.
+//!
+//! ```text
+//!   check the cluster --> [drain] --> install --> [return the VMs] --> wait for the replicas --> done
+//! ```
+//! Must never: begin with a host before the cluster has recovered from the last one.
+
+use plasmavmc_types::{
+    AttemptId, HostId, HostMode, HostUpgrade, ObservedState, PowerWanted, UpgradePhase, UpgradeProgress, VmId,
+    VmRecord, VmState,
+};
+
+use crate::copies::{COPIES, Known};
+use crate::view::{ClusterView, Heard};
+use crate::visible;
+
+fn is_protected(view: &ClusterView, vm: VmId) -> bool {
+    Known::of(view, vm).is_some_and(|known| view.hosts.keys().filter(|host| known.is_there(**host)).count() >= COPIES)
+}
+
+/// `None`: somebody has stopped or deleted the VM.
+fn wanted_on(view: &ClusterView, vm: VmId) -> Option<&VmRecord> {
+    let record = &view.vms.get(&vm)?.record.as_ref()?.value;
+    (record.power() == PowerWanted::On && !record.is_deleted()).then_some(record)
+}
+
+/// Returns the host and the attempt of a VM that has a QEMU.
+pub fn running_at(view: &ClusterView, vm: VmId) -> Option<(HostId, AttemptId)> {
+    let known = view.vms.get(&vm)?;
+    let status = &known.current_status()?.value;
+    matches!(status.state, ObservedState::Running | ObservedState::Paused { .. })
+        .then_some((known.placement.as_ref()?.value.host, status.attempt))
+}
+
+/// Names the first of these VMs whose replica is not in sync.
+pub fn missing_replica(view: &ClusterView, vms: impl IntoIterator<Item = VmId>) -> Option<String> {
+    let mut records = vms.into_iter().filter_map(|vm| wanted_on(view, vm));
+    let record = records.find(|record| record.spec().copies > 1 && !is_protected(view, record.id()))?;
+    Some(format!("the replica of VM {} is not in sync", record.spec().name))
+}
+
+/// The harm if a host did not come back. `others` of the `voters` are online without it. Two hosts without a witness
+/// can never afford to lose one, so their quorum does not count.
+pub fn risk(view: &ClusterView, voters: usize, others: usize) -> Option<String> {
+    if others * 2 <= voters && voters > 2 {
+        return Some("the cluster would have no quorum without this host".to_owned());
+    }
+    missing_replica(
+        view,
+        view.vms.keys().copied().filter(|vm| running_at(view, *vm).is_some()),
+    )
+}
+
+/// Names a guest that has not run on through the installation.
+pub fn harmed_guest(view: &ClusterView, heard: &Heard, upgrade: &HostUpgrade) -> Option<String> {
+    upgrade.progress.guests.iter().find_map(|(vm, attempt)| {
+        let name = &wanted_on(view, *vm)?.spec().name;
+        let shown = visible::vm(view, heard, *vm);
+        if !matches!(shown.state, VmState::Running | VmState::Paused) {
+            return Some(format!("VM {name} is not running: {}", shown.reason));
+        }
+        (running_at(view, *vm) != Some((upgrade.host, *attempt)))
+            .then(|| format!("VM {name} was restarted or moved during the upgrade"))
+    })
+}
+
+/// Returns the progress after a phase.
+pub fn advance(view: &ClusterView, upgrade: &HostUpgrade) -> UpgradeProgress {
+    let mut next = upgrade.progress.clone();
+    let guests = view.vms.keys().filter_map(|vm| {
+        let (host, attempt) = running_at(view, *vm)?;
+        (host == upgrade.host).then_some((*vm, attempt))
+    });
+    next.guests = guests.collect();
+    if next.phase == UpgradePhase::Check {
+        let takes_vms = view
+            .host_records()
+            .any(|host| host.id() == upgrade.host && host.mode() == HostMode::Active && !host.is_witness());
+        next.evacuated = (upgrade.drain && takes_vms).then(|| next.guests.iter().map(|(vm, _)| *vm).collect());
+        next.protected = view.vms.keys().copied().filter(|vm| is_protected(view, *vm)).collect();
+    }
+    next.phase = match (next.phase, next.evacuated.is_some()) {
+        (UpgradePhase::Check, true) => UpgradePhase::Drain,
+        (UpgradePhase::Check | UpgradePhase::Drain, _) => UpgradePhase::Install,
+        (UpgradePhase::Install, true) => UpgradePhase::Return,
+        (UpgradePhase::Install | UpgradePhase::Return, _) => UpgradePhase::Resync,
+        (UpgradePhase::Resync | UpgradePhase::Done, _) => {
+            return UpgradeProgress {
+                phase: UpgradePhase::Done,
+                ..UpgradeProgress::default()
+            };
+        }
+    };
+    next
+}

@@ -1,0 +1,271 @@
+//! Which items of a workflow run next. The answer depends only on the stored record, so it is the same after a crash.
+//!
+//! Must never: begin an item after a failure or a cancellation, except for a cleanup; skip a cleanup.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+
+use plasmavmc_types::{
+    ImageName, Operation, OperationError, OperationId, OperationState, Requester, Role, Task, UserName, VmId,
+    WorkAction, WorkItem, Workflow, WorkflowKind,
+};
+
+use super::{Outcome, cancel, cancelled, interruption, state_after};
+use crate::code::Code;
+use crate::lifecycle::{Rejection, refusal};
+use crate::scope::Scope;
+use crate::stored::{DroppedImage, Entry, Key};
+use crate::transaction::{OPERATIONS_AT_ONCE, Transaction};
+use crate::view::ClusterView;
+
+const MAX_OPEN_PER_REQUESTER: usize = 64;
+const MAX_RESULT_BYTES: usize = 256;
+/// The store takes 512 KiB. The rest is for errors and for the progress of the items that run.
+const MAX_RECORD_BYTES: usize = 384 << 10;
+
+/// Collects the items of a new workflow.
+pub struct Builder<'a> {
+    new_id: &'a mut dyn FnMut() -> OperationId,
+    items: Vec<WorkItem>,
+}
+
+impl<'a> Builder<'a> {
+    pub fn new(new_id: &'a mut dyn FnMut() -> OperationId) -> Self {
+        Self {
+            new_id,
+            items: Vec::new(),
+        }
+    }
+
+    pub fn new_id(&mut self) -> OperationId {
+        (self.new_id)()
+    }
+
+    /// Adds an item that runs after all earlier ones, unless the caller changes its stage.
+    pub fn then(&mut self, subject: impl Display, action: WorkAction) -> &mut WorkItem {
+        let (id, stage) = (self.new_id(), self.items.len());
+        self.items.push(WorkItem {
+            id,
+            subject: subject.to_string(),
+            stage,
+            action,
+            is_cleanup: false,
+            state: OperationState::Pending,
+            result: String::new(),
+        });
+        &mut self.items[stage]
+    }
+
+    pub fn build(self, kind: WorkflowKind, subject: impl Display, parallel: usize) -> Workflow {
+        Workflow {
+            kind,
+            subject: subject.to_string(),
+            parallel,
+            items: self.items,
+        }
+    }
+}
+
+/// Refuses a workflow that is too large, one too many, or in conflict with another.
+pub fn check(view: &ClusterView, workflow: &Workflow, requester: Option<&Requester>) -> Result<(), Rejection> {
+    let open = || view.unfinished_operations().filter_map(|it| Some((it, it.workflow()?)));
+    if open().filter(|(it, _)| it.requester.as_ref() == requester).count() >= MAX_OPEN_PER_REQUESTER {
+        let message =
+            format!("you have {MAX_OPEN_PER_REQUESTER} operations in progress: wait for some, or cancel them");
+        return Err(refusal(Code::ResourceExhausted, "TOO_MANY_OPERATIONS", message));
+    }
+    // JSON may escape every byte of a result.
+    let bytes = serde_json::to_vec(workflow).unwrap_or_default().len() + workflow.items.len() * 2 * MAX_RESULT_BYTES;
+    if bytes > MAX_RECORD_BYTES {
+        let message = format!(
+            "the {} of {} is too large for one operation: select fewer VMs",
+            workflow.kind.word(),
+            workflow.subject
+        );
+        return Err(refusal(Code::ResourceExhausted, "TOO_LARGE", message));
+    }
+    let Some((other, _)) = open().find(|(_, other)| conflicts(workflow, other)) else {
+        return Ok(());
+    };
+    let message = format!(
+        "another {} is in progress (operation {}): wait for it, or cancel it",
+        other.task.word(),
+        other.id
+    );
+    Err(Rejection {
+        operation: Some(other.id),
+        ..refusal(Code::Aborted, "OPERATION_IN_PROGRESS", message)
+    })
+}
+
+fn conflicts(one: &Workflow, other: &Workflow) -> bool {
+    let patched = |workflow: &Workflow| -> BTreeSet<VmId> {
+        let open = workflow.items.iter().filter(|item| !item.state.is_ended());
+        open.filter(|item| matches!(&item.action, WorkAction::Patch(patch) if !patch.is_dry_run))
+            .filter_map(|item| item.action.vm())
+            .collect()
+    };
+    let is_exclusive = matches!(one.kind, WorkflowKind::Upgrade | WorkflowKind::Balance);
+    is_exclusive && one.kind == other.kind || !patched(one).is_disjoint(&patched(other))
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Next {
+    /// The items that should be running now, including those that have begun.
+    Run(Vec<WorkItem>),
+    End(Outcome),
+}
+
+pub fn next(operation: &Operation, now_ms: u64) -> Next {
+    let (items, parallel) = operation
+        .workflow()
+        .map_or((&[][..], 1), |it| (&it.items, it.parallel.max(1)));
+    if items.iter().all(|item| item.state == OperationState::Done) {
+        return Next::End(Ok(String::new()));
+    }
+    let halt = items
+        .iter()
+        .find_map(failure)
+        .or_else(|| interruption(operation, now_ms));
+    let running = items.iter().filter(|item| item.state == OperationState::Running);
+    let pending = items
+        .iter()
+        .filter(|item| item.state == OperationState::Pending && (halt.is_none() || item.is_cleanup));
+    let open = running.chain(pending);
+    match open.clone().map(|item| item.stage).min() {
+        Some(stage) => Next::Run(
+            open.filter(|item| item.stage == stage)
+                .take(parallel)
+                .cloned()
+                .collect(),
+        ),
+        None => Next::End(Err(halt.unwrap_or_else(cancelled))),
+    }
+}
+
+fn failure(item: &WorkItem) -> Option<OperationError> {
+    match &item.state {
+        OperationState::Failed(error) => Some(OperationError {
+            message: format!("halted at {}: {error}", item.subject),
+            ..error.clone()
+        }),
+        OperationState::Cancelled => Some(cancelled()),
+        _ => None,
+    }
+}
+
+pub fn item_mut(operation: &mut Operation, id: OperationId) -> Option<&mut WorkItem> {
+    match &mut operation.task {
+        Task::Workflow(workflow) => workflow.items.iter_mut().find(|item| item.id == id),
+        _ => None,
+    }
+}
+
+/// Records the end of an item. Its result may contain the output of a guest.
+pub fn end_item(item: &mut WorkItem, outcome: &Outcome) {
+    let result = outcome.as_deref().unwrap_or_default();
+    item.result = result[..result.floor_char_boundary(MAX_RESULT_BYTES)].replace(char::is_control, " ");
+    item.state = state_after(outcome);
+}
+
+/// Whether an item is repeated after this error, because only the cluster was briefly unavailable.
+pub fn is_transient(error: &OperationError) -> bool {
+    match error.reason.as_str() {
+        "NO_QUORUM" | "STORE_UNAVAILABLE" | "STORE_TIMEOUT" | "OUTCOME_UNKNOWN" | "OVERLOADED" | "BEHIND"
+        | "CONTENDED" => true,
+        "STARTING" | "STOPPING" | "HOST_AWAY" | super::HOST_LOST => true,
+        reason => reason == "ELSEWHERE" && error.code == Code::Unavailable.number(),
+    }
+}
+
+/// The rights with which an item runs: those that the requester has now, and at most the role of the request.
+pub fn rights(view: &ClusterView, requester: Option<&Requester>, now_ms: u64) -> Result<(Role, Scope), Rejection> {
+    let Some(requester) = requester else {
+        return Ok((Role::Admin, Scope::All));
+    };
+    // The names of root and of hosts contain a space.
+    let Ok(name) = UserName::new(requester.name.as_str()) else {
+        return Ok((requester.role, Scope::All));
+    };
+    match view.users.get(&name).map(|user| &user.value) {
+        Some(user) if !user.is_expired(now_ms) && user.role >= requester.role => {
+            Ok((requester.role, Scope::of(&name, user)))
+        }
+        _ => Err(refusal(
+            Code::PermissionDenied,
+            "USER_CHANGED",
+            "the user who asked for this no longer has the right to do it".to_owned(),
+        )),
+    }
+}
+
+fn open_items(view: &ClusterView) -> impl Iterator<Item = (&Operation, &WorkItem)> {
+    let workflows = view.unfinished_operations().filter_map(|it| Some((it, it.workflow()?)));
+    workflows.flat_map(|(operation, workflow)| workflow.items.iter().map(move |item| (operation, item)))
+}
+
+/// The VMs that workflows are going to create, each with its name and the workflow.
+pub fn planned_vms(view: &ClusterView) -> impl Iterator<Item = (VmId, &str, &Operation)> {
+    open_items(view).filter_map(|(operation, item)| match item.action {
+        WorkAction::CreateVm { vm, .. } | WorkAction::CloneVm { vm, .. } if !item.state.is_ended() => {
+            Some((vm, item.subject.as_str(), operation))
+        }
+        _ => None,
+    })
+}
+
+/// Prepares a workflow for its end, and deletes its temporary images.
+pub(super) fn close(view: &ClusterView, workflow: &mut Workflow, now_ms: u64) -> Transaction {
+    for item in &mut workflow.items {
+        if item.state == OperationState::Running {
+            item.state = OperationState::Cancelled;
+        }
+        // It is large, and may contain secrets for cloud-init.
+        if let WorkAction::CreateVm { request, .. } = &mut item.action {
+            request.clear();
+        }
+    }
+    delete_copies(view, |id| workflow.items.iter().any(|item| item.id == id), now_ms)
+}
+
+/// Removes temporary images that no workflow needs, and cancels the operations that still make such images.
+pub(crate) fn sweep(view: &ClusterView, now_ms: u64) -> Transaction {
+    let is_abandoned = |id| open_items(view).all(|(_, item)| item.id != id);
+    let copying = view.operations.values().filter(|stored| {
+        let copy = &stored.value;
+        !copy.is_ended()
+            && !copy.cancel_requested
+            && copy
+                .task
+                .image()
+                .and_then(ImageName::copied_by)
+                .is_some_and(is_abandoned)
+    });
+    let cancellations = copying
+        .take(OPERATIONS_AT_ONCE)
+        .filter_map(|stored| cancel::cancel(stored, None, now_ms).ok());
+    cancellations.fold(delete_copies(view, is_abandoned, now_ms), Transaction::and)
+}
+
+fn delete_copies(view: &ClusterView, is_meant: impl Fn(OperationId) -> bool, now_ms: u64) -> Transaction {
+    let copies = view
+        .images
+        .values()
+        .filter(|image| image.value.name.copied_by().is_some_and(&is_meant));
+    let mut write = Transaction::new();
+    for copy in copies.take(OPERATIONS_AT_ONCE) {
+        let (key, digest) = (Key::Image(copy.value.name.clone()), copy.value.digest);
+        write = write.expect(key.clone(), copy.revision).delete(key);
+        // Equal disks share one file. Hosts keep it while another image or a VM uses it.
+        if !write.expects.contains_key(&Key::DroppedImage(digest)) {
+            let dropped = DroppedImage {
+                at_ms: now_ms,
+                unless_added_by: view.dropped_images.get(&digest).and_then(|it| it.value.unless_added_by),
+            };
+            write = write
+                .expect_seen(Key::DroppedImage(digest), view.dropped_images.get(&digest))
+                .put(Entry::DroppedImage(digest, dropped));
+        }
+    }
+    write
+}

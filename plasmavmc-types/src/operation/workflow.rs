@@ -1,0 +1,218 @@
+//! Workflows: operations that consist of several items, each of which is safe to repeat. The record has the state of
+//! every item, so any host can continue a workflow after a crash.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use super::{OperationKind, OperationState};
+use crate::{AttemptId, HostId, ImageName, OperationId, PoolName, ShortName, VmId};
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Workflow {
+    pub kind: WorkflowKind,
+    /// For people: `web`, `3 VMs`.
+    pub subject: String,
+    /// How many items of one stage run at the same time.
+    pub parallel: usize,
+    pub items: Vec<WorkItem>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum WorkflowKind {
+    Lifecycle(OperationKind),
+    Clone,
+    Balance,
+    Patch,
+    Upgrade,
+}
+
+impl WorkflowKind {
+    pub const fn word(self) -> &'static str {
+        match self {
+            Self::Lifecycle(kind) => kind.word(),
+            Self::Clone => "clone",
+            Self::Balance => "balance",
+            Self::Patch => "patch",
+            Self::Upgrade => "upgrade",
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WorkItem {
+    /// Also the id of the operation that the item begins. A repeated item finds it and does not begin a second one.
+    pub id: OperationId,
+    /// The name of its VM, image or host.
+    pub subject: String,
+    /// It begins when all items of lower stages have ended.
+    pub stage: usize,
+    pub action: WorkAction,
+    /// It undoes an earlier item, so it also runs after a failure or a cancellation.
+    pub is_cleanup: bool,
+    pub state: OperationState,
+    /// What it has achieved, for people.
+    pub result: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum WorkAction {
+    Lifecycle {
+        vm: VmId,
+        kind: OperationKind,
+        timeout_s: u32,
+    },
+    Migrate {
+        vm: VmId,
+        to: Option<HostId>,
+        is_cold: bool,
+    },
+    PullImage {
+        image: ImageName,
+        pool: PoolName,
+    },
+    /// Makes the temporary image [`ImageName::of_copy`]. The generation proves that the VM has not run between two copies.
+    CopyDisk {
+        vm: VmId,
+        generation: u64,
+        disk: ShortName,
+    },
+    /// `request` is a `CreateVmRequest` of the API, in base64. It cannot become a specification before its images exist.
+    CreateVm {
+        vm: VmId,
+        request: String,
+    },
+    CloneVm {
+        vm: VmId,
+        source: VmId,
+        powered_off: bool,
+    },
+    /// Waits for the operation that an earlier item has begun.
+    Await {
+        operation: OperationId,
+    },
+    /// Waits until the guest passes a check.
+    Probe {
+        vm: VmId,
+        probe: Probe,
+        timeout_s: u32,
+    },
+    Patch(GuestPatch),
+    Upgrade(HostUpgrade),
+}
+
+impl WorkAction {
+    pub const fn word(&self) -> &'static str {
+        match self {
+            Self::Lifecycle { kind, .. } => kind.word(),
+            Self::Migrate { .. } => "migrate",
+            Self::PullImage { .. } => "pull",
+            Self::CopyDisk { .. } => "copy",
+            Self::CreateVm { .. } | Self::CloneVm { .. } => "create",
+            Self::Await { .. } => "wait",
+            Self::Probe { .. } => "check",
+            Self::Patch(_) => "patch",
+            Self::Upgrade(_) => "upgrade",
+        }
+    }
+
+    pub const fn vm(&self) -> Option<VmId> {
+        match self {
+            Self::Lifecycle { vm, .. }
+            | Self::Migrate { vm, .. }
+            | Self::CopyDisk { vm, .. }
+            | Self::CreateVm { vm, .. }
+            | Self::CloneVm { vm, .. }
+            | Self::Probe { vm, .. }
+            | Self::Patch(GuestPatch { vm, .. }) => Some(*vm),
+            Self::PullImage { .. } | Self::Await { .. } | Self::Upgrade(_) => None,
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Probe {
+    Agent,
+    Address,
+    CloudInit,
+    Port(core::num::NonZeroU16),
+    /// A systemd unit is active.
+    Service(String),
+}
+
+/// The package updates of one guest.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GuestPatch {
+    pub vm: VmId,
+    pub is_dry_run: bool,
+    pub reboot: RebootPolicy,
+    /// The id for the operation that takes a snapshot first, if one is wanted.
+    pub snapshot: Option<OperationId>,
+    pub progress: PatchProgress,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RebootPolicy {
+    IfNeeded,
+    Never,
+    Always,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct PatchProgress {
+    pub phase: PatchPhase,
+    /// The number of updates, the failed units and the boot id before anything was installed.
+    pub updates: u32,
+    pub failed_units: BTreeSet<String>,
+    pub boot_id: String,
+    pub needs_reboot: bool,
+    pub is_rebooted: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PatchPhase {
+    #[default]
+    Refresh,
+    Install,
+    Reboot,
+    Done,
+}
+
+/// The installation of a package on one host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostUpgrade {
+    pub host: HostId,
+    pub sha256: String,
+    pub drain: bool,
+    /// Goes on although the cluster could not afford to lose the host.
+    pub force: bool,
+    pub progress: UpgradeProgress,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct UpgradeProgress {
+    pub phase: UpgradePhase,
+    /// The VMs that return after the drain. `None`: this upgrade does not drain the host.
+    pub evacuated: Option<Vec<VmId>>,
+    /// The VMs that have to run on through the installation, each with the attempt that started its QEMU.
+    pub guests: Vec<(VmId, AttemptId)>,
+    /// The VMs whose replicas have to be in sync again before the next host.
+    pub protected: Vec<VmId>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum UpgradePhase {
+    #[default]
+    Check,
+    Drain,
+    Install,
+    Return,
+    Resync,
+    Done,
+}

@@ -1,0 +1,87 @@
+//! Long work belongs to the cluster: one call begins it, and it ends whatever happens to the client and the server.
+
+mod slow;
+
+use std::sync::Arc;
+
+use anyhow::Result;
+use plasmavmc_tests::cluster::ha::layers::script;
+use plasmavmc_tests::cluster::ha::watched;
+use plasmavmc_tests::cluster::{HostedCluster, PUBLISHER, Publisher, micro, offer, small_images};
+
+const FUNCTIONS: &str = r#"
+create() { plasmavmc vm create --vcpus 1 --memory 64M --agent none --copies 1 "$@"; }
+delete() { for vm; do plasmavmc vm delete "$vm" --force --yes || [[ $? == 3 ]]; done; }
+is() { for vm in "${@:2}"; do says "^state +$1" plasmavmc vm get "$vm"; done; }
+idle() { says 'nothing is under way' plasmavmc op list; }
+"#;
+
+async fn run(cluster: &HostedCluster, host: usize, text: &str) -> Result<String> {
+    script(cluster, host, &format!("{FUNCTIONS}{text}")).await
+}
+
+/// Runs a test on hosts with failpoints, whose catalogue has the image `tiny`.
+fn with_hosts(hosts: usize, test: impl AsyncFnOnce(Arc<HostedCluster>) -> Result<()> + Send) {
+    let cluster =
+        HostedCluster::build_with_images(hosts, &offer("tiny", "tiny.qcow2")).and_then(HostedCluster::with_failpoints);
+    watched(cluster, &[], |cluster, _| async move {
+        let files = small_images(cluster.lab().directory(), &["tiny"])?;
+        let _publisher = Publisher::start(&files, PUBLISHER).await?;
+        test(cluster).await
+    });
+}
+
+/// Boots a guest with a disk that can be patched.
+async fn boot_guest(cluster: &HostedCluster, name: &str) -> Result<()> {
+    std::fs::write(cluster.lab().directory().join("apt.sh"), include_str!("apt.sh"))?;
+    cluster
+        .client(0)?
+        .running(super::snapshots::with_disk(name, "default")?)
+        .await?;
+    run(
+        cluster,
+        0,
+        &format!("soon guest {name} true; guest {name} \"$(<apt.sh)\""),
+    )
+    .await
+    .map(drop)
+}
+
+#[test]
+fn grpcurl_pulls_and_creates_clones_and_patches_with_one_call_each() {
+    let mut exported = String::new();
+    with_hosts(1, async |cluster| {
+        boot_guest(&cluster, "guest").await?;
+        let grpcurl = std::env::var("PLASMAVMC_GRPCURL")?;
+        let steps = r#"
+            call() { "$GRPCURL" -insecure -H "authorization: Bearer $token" -d "$2" "$PLASMAVMC_SERVER" "plasmavmc.$1"; }
+            token=$(plasmavmc user add robot --role operator 2>&1 | grep -om1 'robot\.[[:alnum:]_-]\+')
+            disk='"disks": [{"name": "root", "image": "tiny", "location": {"volume": {"pool": "default", "volume": "web-root"}}}]'
+            refuses 'VM guest already' call VmService/CreateVm "{\"name\": \"guest\", \"vcpus\": 1, \"memory_mb\": 64, $disk}"
+            says 'no images' plasmavmc image list
+            says RUNNING call VmService/CreateVm "{\"name\": \"web\", \"vcpus\": 1, \"memory_mb\": 64, $disk, \"wait\": true}"
+
+            refuses VM_RUNNING call VmService/CloneVm '{"id": "web", "name": "twin"}'
+            says DONE call VmService/PowerVms '{"vms": ["web"], "action": "STOP", "force": true, "wait": true}'
+            for repeated in no yes; do
+                says '"requested_?[bB]y": "robot"' call VmService/CloneVm '{"id": "web", "name": "twin", "wait": true, "request_id": "a"}'
+            done
+            is running twin
+
+            guest guest 'echo bash >/updates; touch /broken'
+            says 'guest +has updates +1' plasmavmc patch --dry-run guest
+            refuses 'halted at guest.*a package is broken' plasmavmc patch guest
+            guest guest 'rm /broken'
+            says '"updates": 1' call GuestService/PatchGuests '{"vms": ["guest", "web"], "wait": true}'
+            guest guest 'test ! -s /updates'
+            plasmavmc export vm twin image tiny"#;
+        exported = run(&cluster, 0, &format!("GRPCURL='{grpcurl}'{steps}")).await?;
+        Ok(())
+    });
+    with_hosts(1, async |other| {
+        std::fs::write(other.lab().directory().join("twin.yaml"), &exported)?;
+        run(&other, 0, "plasmavmc apply --yes -f twin.yaml; is running twin")
+            .await
+            .map(drop)
+    });
+}

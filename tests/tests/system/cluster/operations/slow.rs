@@ -1,0 +1,350 @@
+//! Kills the client and the server after each write of an operation, for every kind that the engine runs.
+//! `torture failpoints` does the same for the actions on one VM, and `prose/upgrade.rs` interrupts an upgrade.
+
+use anyhow::{Context, Result, bail, ensure};
+use plasmavmc_proto::api::ListOperationsRequest;
+use plasmavmc_proto::api::operation::State;
+use plasmavmc_tests::cluster::HostedCluster;
+
+use super::{boot_guest, run, with_hosts};
+
+const FAILPOINT_ENV: &str = "PLASMAVMC_FAILPOINT";
+const MAX_STEPS: u32 = 40;
+/// What must be the same before and after a case. The layers of disks are merged at their own pace.
+const INVENTORY: &str = r#"inventory() {
+    plasmavmc vm list | awk '{ print $1, $2, $3 }'
+    plasmavmc image list 2>&1 | awk '{ print $1 }'
+    ls -A "$POOL" | grep -vE '\.layer-|^\.download-tiny-' || true
+}
+unchanged() { diff before <(inventory) >&2; }"#;
+
+struct Case {
+    kind: &'static str,
+    prepare: &'static str,
+    command: &'static str,
+    /// It has to succeed in spite of the crash. The others may also fail with `HOST_LOST`.
+    resumes: bool,
+    /// Checks the result of a success.
+    when_done: &'static str,
+    /// Removes what the user has asked for.
+    undo: &'static str,
+}
+
+const IMAGES: &[Case] = &[
+    Case {
+        kind: "pull",
+        prepare: "",
+        command: "image pull tiny",
+        resumes: false,
+        when_done: "says tiny plasmavmc image list",
+        undo: "plasmavmc image delete tiny || true",
+    },
+    Case {
+        kind: "create",
+        prepare: "",
+        command: "image create golden --vm off",
+        resumes: false,
+        when_done: "says golden plasmavmc image list",
+        undo: "plasmavmc image delete golden || true",
+    },
+    Case {
+        kind: "apply",
+        prepare: "echo '{environment: shop, vms: {shop: {vcpus: 1, memory_mb: 64}}}' >shop.yaml",
+        command: "apply --yes -f shop.yaml",
+        resumes: false,
+        when_done: "is running shop",
+        undo: "delete shop",
+    },
+];
+
+const NEW_VMS: &[Case] = &[
+    Case {
+        kind: "create",
+        prepare: "",
+        command: "vm create new --memory 64M --vcpus 1 --disk pool=default,image=tiny",
+        resumes: true,
+        when_done: "is running new",
+        undo: "delete new; plasmavmc image delete tiny",
+    },
+    Case {
+        kind: "clone",
+        prepare: "",
+        command: "vm clone off twin",
+        resumes: true,
+        when_done: "is running twin",
+        undo: "delete twin",
+    },
+];
+
+const POWER: &[Case] = &[
+    Case {
+        kind: "stop",
+        prepare: "",
+        command: "vm stop a b --force",
+        resumes: true,
+        when_done: "is stopped a b",
+        undo: "plasmavmc vm start a b",
+    },
+    Case {
+        kind: "start",
+        prepare: "plasmavmc vm stop a b --force",
+        command: "vm start a b",
+        resumes: true,
+        when_done: "is running a b",
+        undo: "",
+    },
+    Case {
+        kind: "restart",
+        prepare: "",
+        command: "vm restart a b --force",
+        resumes: true,
+        when_done: "",
+        undo: "",
+    },
+];
+
+const PATCHES: &[Case] = &[Case {
+    kind: "patch",
+    prepare: "soon guest guest 'echo bash >/updates'",
+    command: "patch guest --snapshot",
+    resumes: true,
+    when_done: "guest guest 'test ! -s /updates'",
+    undo: "plasmavmc vm snapshot delete guest $(plasmavmc vm snapshot list guest | grep -o 'patch-[0-9-]*')",
+}];
+
+const DISKS: &[Case] = &[
+    Case {
+        kind: "snapshot",
+        prepare: "",
+        command: "vm snapshot create a new",
+        resumes: false,
+        when_done: "says new plasmavmc vm snapshot list a",
+        undo: "plasmavmc vm snapshot delete a new || true",
+    },
+    Case {
+        kind: "revert",
+        prepare: "",
+        command: "vm snapshot revert a first --yes",
+        resumes: false,
+        when_done: "",
+        undo: "plasmavmc vm snapshot delete a undo || true",
+    },
+    Case {
+        kind: "export",
+        prepare: "",
+        command: "vm export a exported",
+        resumes: false,
+        when_done: "",
+        undo: "rm -rf exported",
+    },
+    Case {
+        kind: "import",
+        prepare: "",
+        command: "import file publisher/tiny.qcow2 --vcpus 1 --memory 64M --name imported",
+        resumes: false,
+        when_done: "plasmavmc vm get imported",
+        undo: "delete imported",
+    },
+];
+
+const BACKUPS: &[Case] = &[
+    Case {
+        kind: "backup",
+        prepare: "",
+        command: "backup create a",
+        resumes: false,
+        when_done: "",
+        undo: "",
+    },
+    Case {
+        kind: "restore",
+        prepare: "",
+        command: "backup restore a --yes",
+        resumes: false,
+        when_done: "",
+        undo: "plasmavmc vm snapshot delete a undo || true",
+    },
+    Case {
+        kind: "restore",
+        prepare: "",
+        command: "backup restore a --as restored",
+        resumes: false,
+        when_done: "is stopped restored",
+        undo: "delete restored",
+    },
+    Case {
+        kind: "backup-test",
+        prepare: "",
+        command: "backup test guest",
+        resumes: false,
+        when_done: "",
+        undo: "",
+    },
+    Case {
+        kind: "check",
+        prepare: "",
+        command: "backup target check nas",
+        resumes: false,
+        when_done: "",
+        undo: "",
+    },
+];
+
+const MIGRATIONS: &[Case] = &[
+    Case {
+        kind: "migrate",
+        prepare: "soon guest guest true",
+        command: "vm migrate guest --cold",
+        resumes: true,
+        when_done: "",
+        undo: "",
+    },
+    Case {
+        kind: "balance",
+        prepare: "plasmavmc vm migrate a h3",
+        command: "cluster balance --apply",
+        resumes: true,
+        when_done: "says '^host +h2' plasmavmc vm get a",
+        undo: "",
+    },
+];
+
+async fn restart(cluster: &HostedCluster, env: &[(&str, &str)]) -> Result<()> {
+    cluster.server(0).context("a server")?.kill();
+    cluster.serve_with(0, &[], env)?;
+    cluster.until_whole(0, cluster.lab().hosts().len()).await
+}
+
+/// Returns whether the server died, which it does not once `step` is beyond the last one.
+async fn crash_at(cluster: &HostedCluster, case: &Case, step: u32) -> Result<bool> {
+    run(cluster, 0, case.prepare).await?;
+    restart(cluster, &[(FAILPOINT_ENV, &format!("engine-after:{step}"))]).await?;
+    let command = format!(
+        r#"plasmavmc {} &
+        while kill -0 $! 2>/dev/null; do
+            : 2>/dev/null <"/dev/tcp/${{PLASMAVMC_SERVER/://}}" || break
+            sleep 0.05
+        done
+        kill -9 $! 2>/dev/null || true"#,
+        case.command
+    );
+    let began_ms = u64::try_from(std::time::UNIX_EPOCH.elapsed()?.as_millis())?;
+    let output = run(cluster, 0, &format!("exec 2>&1; {command}")).await?;
+    let has_died = cluster.client(0)?.status().await.is_err();
+    restart(cluster, &[]).await?;
+    run(cluster, 0, "soon idle").await?;
+
+    let request = ListOperationsRequest {
+        include_ended: true,
+        ..Default::default()
+    };
+    let operations = cluster
+        .client(0)?
+        .operations()
+        .list_operations(request)
+        .await?
+        .into_inner()
+        .operations;
+    let ended = operations
+        .iter()
+        .rfind(|it| it.created_at_ms >= began_ms && it.kind == case.kind)
+        .with_context(|| format!("no operation: {output}"))?;
+    if ended.state() == State::Done {
+        run(cluster, 0, case.when_done).await?;
+    } else {
+        ensure!(
+            has_died && !case.resumes && ended.error.as_ref().is_some_and(|error| error.reason == "HOST_LOST"),
+            "{ended:#?}"
+        );
+    }
+    run(cluster, 0, &format!("{INVENTORY}\n{}\nsoon unchanged", case.undo)).await?;
+    Ok(has_died)
+}
+
+async fn crash_at_each_step(cluster: &HostedCluster, setup: &str, cases: &[Case]) -> Result<()> {
+    run(cluster, 0, &format!("{INVENTORY}\n{setup}\ninventory >before")).await?;
+    'cases: for case in cases {
+        for step in 1..=MAX_STEPS {
+            if !crash_at(cluster, case, step)
+                .await
+                .with_context(|| format!("{} at step {step}", case.command))?
+            {
+                // Every operation is stored, claimed and ended.
+                ensure!(step > 3, "{} had only {step} steps", case.command);
+                println!("{}: {} crashes", case.command, step - 1);
+                continue 'cases;
+            }
+        }
+        bail!("{} has no last step", case.command);
+    }
+    Ok(())
+}
+
+const STOPPED_VM: &str = "create off --disk pool=default,size=8M; plasmavmc vm stop off --force";
+
+#[test]
+fn images_and_environments() {
+    with_hosts(1, async |cluster| {
+        crash_at_each_step(&cluster, STOPPED_VM, IMAGES).await
+    });
+}
+
+#[test]
+fn new_vms() {
+    with_hosts(1, async |cluster| {
+        crash_at_each_step(&cluster, STOPPED_VM, NEW_VMS).await
+    });
+}
+
+#[test]
+fn several_vms() {
+    with_hosts(1, async |cluster| {
+        crash_at_each_step(&cluster, "create a; create b", POWER).await
+    });
+}
+
+#[test]
+fn patches() {
+    with_hosts(1, async |cluster| {
+        boot_guest(&cluster, "guest").await?;
+        crash_at_each_step(&cluster, "", PATCHES).await
+    });
+}
+
+#[test]
+fn disks() {
+    let setup = "create a --disk pool=default,size=8M; plasmavmc vm snapshot create a first";
+    with_hosts(1, async |cluster| crash_at_each_step(&cluster, setup, DISKS).await);
+}
+
+#[test]
+fn backups() {
+    let setup = "create a --disk pool=default,size=8M
+        plasmavmc backup target add nas $LAB/nas; plasmavmc backup create guest";
+    with_hosts(1, async |cluster| {
+        boot_guest(&cluster, "guest").await?;
+        crash_at_each_step(&cluster, setup, BACKUPS).await
+    });
+}
+
+/// The VMs stay off the host that dies, because a migration ends with the server of either side.
+#[test]
+fn migrations() {
+    with_hosts(3, async |cluster| {
+        run(&cluster, 0, "plasmavmc host drain h1").await?;
+        cluster.client(0)?.running(super::micro("guest", "")?).await?;
+        crash_at_each_step(&cluster, "create a --prefer-host h2", MIGRATIONS).await
+    });
+}
+
+#[test]
+fn another_host_continues_a_workflow_whose_host_dies() {
+    with_hosts(3, async |cluster| {
+        run(&cluster, 0, "create a --host h2; create b --host h3").await?;
+        restart(&cluster, &[(FAILPOINT_ENV, "engine-after:4")]).await?;
+        run(&cluster, 0, "plasmavmc vm restart a b --force --no-wait || true").await?;
+        let check = "soon says 'restart +2 VMs +done +h[23]' plasmavmc op list --all
+            is running a b; [[ $(plasmavmc op list --all | grep -cE 'restart +[ab] ') == 2 ]]";
+        run(&cluster, 1, check).await.map(drop)
+    });
+}
