@@ -7,13 +7,12 @@ use std::collections::BTreeMap;
 
 use plasmavmc_types::{HaPolicy, HostId, PowerWanted, VmId};
 
-use crate::boot;
 use crate::copies::{Known, leader};
 use crate::ha::{Leasing, leasing};
 use crate::placement::{Loads, Roll};
-use crate::terms;
 use crate::view::{ClusterView, Heard};
 use crate::visible::runs_nowhere;
+use crate::{boot, terms};
 
 /// How many host losses are simulated, beginning with the hosts with the most leased memory: if their VMs fit
 /// elsewhere, those of the other hosts do too.
@@ -170,6 +169,47 @@ fn moves(
         (*vm, found)
     };
     vms.iter().map(place).collect()
+}
+
+/// A member of the store that votes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Voter {
+    pub name: String,
+    pub is_online: bool,
+}
+
+/// The answer to "can I lose any one host?": yes, or the first obstacle.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Tolerance {
+    Tolerant,
+    TooFewVoters,
+    VotersOffline(Vec<String>),
+    Unprotected(Vec<VmId>),
+    NoCapacity(Loss),
+}
+
+/// `unprotected` and `losses` are the results of the functions of these names, for the VMs that the caller sees.
+pub fn tolerance(voters: &[Voter], unprotected: &[Unprotected], losses: &[Loss]) -> Tolerance {
+    let offline: Vec<String> = voters
+        .iter()
+        .filter(|voter| !voter.is_online)
+        .map(|voter| voter.name.clone())
+        .collect();
+    if (voters.len() - offline.len()).saturating_sub(1) * 2 <= voters.len() {
+        return if offline.is_empty() {
+            Tolerance::TooFewVoters
+        } else {
+            Tolerance::VotersOffline(offline)
+        };
+    }
+    if !unprotected.is_empty() {
+        return Tolerance::Unprotected(unprotected.iter().map(|it| it.vm).collect());
+    }
+    losses
+        .iter()
+        .find(|loss| !loss.homeless.is_empty())
+        .cloned()
+        .map_or(Tolerance::Tolerant, Tolerance::NoCapacity)
 }
 
 #[cfg(test)]

@@ -9,8 +9,8 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use plasmavmc_types::{
-    DiskWork, Invalid, LabelKey, LabelValue, NicNetwork, Operation, UserName, VmId, VmName, VmRecord, VmRecordParts,
-    VmRef, VmSpec, VmSpecFields,
+    DiskWork, Invalid, LabelKey, LabelValue, NicNetwork, Operation, UserName, VmDefaults, VmId, VmName, VmRecord,
+    VmRecordParts, VmRef, VmSpec, VmSpecFields,
 };
 
 use crate::code::Code;
@@ -51,6 +51,19 @@ impl Scope {
 
     pub fn is_limited(&self) -> bool {
         *self != Self::All
+    }
+
+    /// The defaults for a new VM of the caller, who may be limited to other networks than the usual one.
+    pub fn vm_defaults(&self, view: &ClusterView) -> VmDefaults {
+        let mut defaults = VmDefaults::default();
+        if let Self::Only { user, .. } = self
+            && let Some(limits) = view.users.get(user).and_then(|user| user.value.only.as_ref())
+            && !limits.network_names().contains(&defaults.network.as_str())
+            && let Some(first) = limits.networks.first()
+        {
+            defaults.network = first.to_string();
+        }
+        defaults
     }
 
     /// Whether a VM with this specification is one of them.

@@ -64,8 +64,8 @@ pub use spec::{
     Affinity, AgentPolicy, AllowedPorts, BackingImage, BridgeName, CardName, Cdrom, CloudInit, Cpu, CpuModel,
     Dependency, DependencyReached, DirectBoot, Disk, DiskAio, DiskBus, DiskCache, DiskDiscard, DiskFormat,
     DiskLocation, DiskSerial, Display, ExposedPort, Firmware, GuestWatchdog, HaPolicy, MacAddress, MachineFamily,
-    MachineType, Nic, NicModel, NicNetwork, PasswordHash, ReadyWhen, RestartPolicy, SshKey, VmSpec, VmSpecFields,
-    Volume,
+    MachineType, Nic, NicModel, NicNetwork, PasswordHash, ReadyWhen, RestartPolicy, SshKey, VmDefaults, VmSpec,
+    VmSpecFields, Volume,
 };
 pub use state::{ParseVmStateError, PauseCause, QemuRunState, VmState};
 pub use status::{AgentHealth, Condition, Exit, ObservedState, QemuProcess, VmStatus, VmStatusFields};

@@ -1,6 +1,6 @@
 // The state of the cluster in one sentence, and what to do about it.
 import { type Tone, count, hostState, some, vmState } from './format';
-import type { ClusterStatus } from './gen/cluster_pb';
+import { type ClusterStatus, FailureTolerance_Verdict as Tolerance } from './gen/cluster_pb';
 import type { Host } from './gen/host_pb';
 import { type Vm, Vm_State } from './gen/vm_pb';
 
@@ -45,29 +45,23 @@ function running(all: Vm[], wanted: Vm[], missing: Vm[]): string {
 
 /** Why the loss of a host would leave VMs off, and the remedy. Empty: it would not. */
 function againstFailover(status: ClusterStatus, dead: string[]): [obstacle: string, advice: string] {
-  const voters = status.members.filter(({ role }) => role !== 'learner');
-  const away = voters.filter(({ name, isReachable }) => !isReachable || dead.includes(name)).map(({ name }) => name);
-  if ((voters.length - away.length - 1) * 2 <= voters.length) {
-    if (away.length)
+  const { verdict, hosts = [], vms = [] } = status.tolerance ?? {};
+  const silent = (names: string[]) => `${some(names)} ${names.length > 1 ? 'do' : 'does'} not answer`;
+  switch (verdict) {
+    case Tolerance.TOLERANT:
+      return ['', dead.length ? `But ${silent(dead)}.` : ''];
+    case Tolerance.TOO_FEW_VOTERS:
+      return ['that takes three', 'Add hosts until there are three. The third may be a witness, which runs no VMs.'];
+    case Tolerance.VOTERS_OFFLINE:
+      return [silent(hosts), `Bring ${some(hosts)} back. If one more host failed, the rest would have no majority.`];
+    case Tolerance.UNPROTECTED_VMS:
       return [
-        `${some(away)} ${away.length > 1 ? 'do' : 'does'} not answer`,
-        `Bring ${some(away)} back. If one more host failed, the rest would have no majority.`,
+        `${some(vms)} would wait`,
+        `${vms[0]}: ${status.unprotected[0]?.reason}. A VM with a replica in sync or with shared disks starts elsewhere.`,
       ];
-    return ['that takes three', 'Add hosts until there are three. The third one may be a witness, which runs no VMs.'];
+    case Tolerance.NO_CAPACITY:
+      return [`without ${some(hosts)}, ${some(vms)} would fit nowhere`, 'Stop or shrink some VMs, or add a host.'];
+    default:
+      return ['this server does not say', 'Reload the page.'];
   }
-  const [unprotected] = status.unprotected;
-  if (unprotected) {
-    const names = some(status.unprotected.map(({ vm }) => vm));
-    return [
-      `${names} would wait`,
-      `${unprotected.vm}: ${unprotected.reason}. A VM with a replica in sync or with shared disks starts elsewhere.`,
-    ];
-  }
-  const loss = status.losses.find(({ homeless }) => homeless.length);
-  if (loss)
-    return [
-      `without ${loss.host}, ${some(loss.homeless)} would fit nowhere`,
-      'Stop or shrink some VMs, or add a host.',
-    ];
-  return ['', dead.length ? `But ${some(dead)} does not answer.` : ''];
 }

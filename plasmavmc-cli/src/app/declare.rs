@@ -1,6 +1,7 @@
 //! What an application needs of the cluster: its VM, as a message and as an environment file.
 
 use plasmavmc_proto::api::{CloudInit, CreateVmRequest, GuestScript, Nic, nic};
+use plasmavmc_types::VmDefaults;
 
 use super::compose::{Compose, exposed};
 use crate::args::AppArgs;
@@ -10,11 +11,8 @@ use crate::parse::DiskArg;
 
 /// Compose 1 of Debian 12 knows less than the current files use.
 const USUAL_IMAGE: &str = "debian-13";
-const USUAL_VCPUS: u32 = 2;
-const USUAL_MEMORY_MB: u64 = 2048;
+/// More than other VMs get, for the images of its containers.
 const USUAL_DISK_MB: u64 = 20 * 1024;
-/// The private network that every cluster has from the beginning.
-const USUAL_NETWORK: &str = "private";
 const LONGEST_NAME: usize = 63;
 /// The label with the name of the application.
 pub const LABEL: &str = "app";
@@ -32,12 +30,12 @@ pub fn new_vm(name: &str, image: Option<&str>) -> CreateVmRequest {
     let image = image.unwrap_or(USUAL_IMAGE).to_owned();
     CreateVmRequest {
         name: name.to_owned(),
-        vcpus: USUAL_VCPUS,
-        memory_mb: USUAL_MEMORY_MB,
+        vcpus: VmDefaults::default().vcpus,
+        memory_mb: VmDefaults::default().memory_mb,
         disks: vec![DiskArg::root(image, Some(USUAL_DISK_MB), None).named(name, 0, None)],
         nics: vec![Nic {
             name: "net0".to_owned(),
-            network: Some(nic::Network::Named(USUAL_NETWORK.to_owned())),
+            network: Some(nic::Network::Named(VmDefaults::default().network)),
             ..Nic::default()
         }],
         labels: [(LABEL.to_owned(), name.to_owned())].into(),

@@ -1,5 +1,6 @@
 //! Maps each request to its call, and marks the requests that carry a request id.
 
+use plasmavmc_proto::api::{GetVmDefaultsRequest, VmDefaults};
 use plasmavmc_proto::api::{BalanceHostsRequest, PatchGuestsRequest, PowerVmsRequest, UpgradeClusterRequest};
 use std::time::Duration;
 
@@ -144,6 +145,7 @@ asks! {
     BalanceHostsRequest => Operation, HostServiceClient::balance_hosts, request_id;
     UpgradeClusterRequest => Operation, UpgradeServiceClient::upgrade_cluster, request_id;
     CloneVmRequest => Operation, VmServiceClient::clone_vm, request_id;
+    GetVmDefaultsRequest => VmDefaults, VmServiceClient::get_vm_defaults;
     GetVmRequest => Vm, VmServiceClient::get_vm;
     ListVmsRequest => ListVmsResponse, VmServiceClient::list_vms;
     UpdateVmRequest => Vm, VmServiceClient::update_vm, request_id;

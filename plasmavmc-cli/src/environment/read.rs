@@ -9,6 +9,7 @@ use plasmavmc_proto::api::{
     Affinity, CloudInit, CreateVmRequest, DeclaredEnvironment, DeclaredVm, Dependency, GuestScript, Network,
     PullImageRequest,
 };
+use plasmavmc_types::VmDefaults;
 
 use super::check;
 use super::files::Source;
@@ -400,7 +401,7 @@ impl Reader {
         // As `vm create` does for --image and --iso.
         if has_image || vm.cdroms.iter().any(|drive| !drive.iso.is_empty()) {
             let has_no_card = vm.nics.is_empty() && tree.get("nics").is_some();
-            set_usual(&mut vm);
+            set_usual(&mut vm, &VmDefaults::default());
             if has_no_card {
                 vm.nics.clear();
             }

@@ -17,9 +17,6 @@ use crate::parse::{format_of_file, image_name_of_file};
 use crate::progress;
 use crate::show::{images_table, offers_table};
 
-/// The size of a new disk, unless the user or a larger image decides otherwise.
-pub const USUAL_MB: u64 = 10 * 1024;
-
 pub async fn run(context: &Context, command: ImageCommand) -> Result<(), Failure> {
     match command {
         ImageCommand::List { available: false } => list(context).await,
@@ -156,19 +153,11 @@ fn needs_image(disk: &Disk) -> bool {
     !disk.image.is_empty() && disk.backing.is_empty()
 }
 
-/// Pulls the images of new disks that the cluster does not have, and sizes the disks that have no size.
-pub async fn complete(context: &Context, disks: &mut [Disk]) -> Result<(), Failure> {
-    for disk in disks.iter_mut().filter(|disk| needs_image(disk)) {
-        let is_meant = |image: &Image| image.name == disk.image;
-        let image = match all(context).await?.into_iter().find(is_meant) {
-            Some(image) => image,
-            None => {
-                pull_for(context, disk).await?;
-                all(context).await?.into_iter().find(is_meant).unwrap_or_default()
-            }
-        };
-        if disk.size_mb == 0 {
-            disk.size_mb = image.size_mb.max(USUAL_MB);
+/// Pulls the images of added disks that the cluster does not have.
+pub async fn pull_missing(context: &Context, disks: &[Disk]) -> Result<(), Failure> {
+    for disk in disks.iter().filter(|disk| needs_image(disk)) {
+        if all(context).await?.iter().all(|image| image.name != disk.image) {
+            pull_for(context, disk).await?;
         }
     }
     Ok(())
@@ -190,15 +179,6 @@ async fn pull_for(context: &Context, disk: &Disk) -> Result<(), Failure> {
         pool,
         ..PullImageRequest::default()
     };
-    let operation = match context.client.ask(&format!("pull image {name}"), request).await {
-        Err(Failure::Answered { doing, mut answer }) if answer.reason == "IMAGE_UNKNOWN" => {
-            answer.remedies.extend([
-                format!("from an address: plasmavmc image pull {name} --url URL"),
-                format!("from a file: plasmavmc image import FILE --name {name}"),
-            ]);
-            return Err(Failure::Answered { doing, answer });
-        }
-        answered => answered?,
-    };
+    let operation = context.client.ask(&format!("pull image {name}"), request).await?;
     progress::to_end(context, operation).await.map(drop)
 }

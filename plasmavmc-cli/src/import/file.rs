@@ -5,7 +5,9 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use plasmavmc_proto::api::{CreateVmRequest, DiskBus, Firmware, NicModel, Progress, nic::Network};
+use plasmavmc_proto::api::nic::Network;
+use plasmavmc_proto::api::{CreateVmRequest, DiskBus, Firmware, NicModel, Progress};
+use plasmavmc_types::VmDefaults;
 
 use super::described::{Described, DiskFile};
 use super::image::{Image, PART_BYTES};
@@ -166,7 +168,7 @@ async fn of_disks(paths: &[PathBuf]) -> Result<(Described, Images), Failure> {
         found.add_disk(bus, 0, Some(DiskFile { path, format }));
         images.push(Some(image));
     }
-    set_usual(&mut found.vm);
+    set_usual(&mut found.vm, &VmDefaults::default());
     let note = "a disk does not say what its VM had: --memory, --vcpus and --uefi do";
     found.notes.push(note.to_owned());
     Ok((found, images))

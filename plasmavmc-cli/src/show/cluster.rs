@@ -1,5 +1,6 @@
 //! The cluster and its members.
 
+use plasmavmc_proto::api::failure_tolerance::Verdict;
 use plasmavmc_proto::api::{ClusterMember, ClusterStatus, SetTimingsResponse, VmFate};
 
 use super::age::milliseconds;
@@ -61,14 +62,12 @@ pub fn status_text(status: &ClusterStatus, colours: bool) -> String {
 /// Whether all VMs that are meant to would survive the loss of any host.
 fn failover_text(status: &ClusterStatus) -> String {
     const NAMED: usize = 3;
-    let voters = || status.members.iter().filter(|member| member.role != "learner");
-    let left = voters().filter(|member| member.is_reachable).count().saturating_sub(1);
-    let unprotected = status.unprotected.iter().map(|told| told.vm.as_str());
-    let homeless = status.losses.iter().flat_map(|loss| &loss.homeless);
-    let waiting: Vec<&str> = unprotected.chain(homeless.map(String::as_str)).collect();
+    let tolerance = status.tolerance.clone().unwrap_or_default();
+    let waiting = &tolerance.vms;
     let answer = match waiting.len() {
-        _ if !status.has_quorum || left * 2 <= voters().count() => "no, the others would have no majority".to_owned(),
-        0 => "yes".to_owned(),
+        _ if tolerance.verdict() == Verdict::Tolerant => "yes".to_owned(),
+        0 if status.has_quorum && status.tolerance.is_none() => "unknown, this server is too old".to_owned(),
+        0 => "no, the others would have no majority".to_owned(),
         1..=NAMED => format!("no, {} would wait", waiting.join(", ")),
         all => format!(
             "no, {} and {} more would wait",

@@ -253,6 +253,7 @@ fn a_cluster_of_two() -> ClusterStatus {
         is_witness: false,
     };
     ClusterStatus {
+        tolerance: Some(plasmavmc_proto::api::FailureTolerance::default()),
         backups: None,
         witnesses: 0,
         cluster_id: "c-1".to_owned(),

@@ -6,9 +6,9 @@
 
 use std::time::{Duration, Instant};
 
-use plasmavmc_proto::api::{
-    Cdrom, CreateVmRequest, DiskLocation, UpdateVmRequest, Vm, VmSpec, disk_location::Location, vm::State,
-};
+use plasmavmc_proto::api::disk_location::Location;
+use plasmavmc_proto::api::vm::State;
+use plasmavmc_proto::api::{Cdrom, CreateVmRequest, DiskLocation, UpdateVmRequest, Vm, VmSpec};
 use prost_types::FieldMask;
 use tonic::Code;
 
@@ -113,7 +113,7 @@ async fn change_once(context: &Context, doing: &str, args: &UpdateArgs, changes:
     changed
         .fields
         .extend((!args.labels.is_empty()).then(|| "labels".to_owned()));
-    image::complete(context, &mut changed.spec.disks).await?;
+    image::pull_missing(context, &changed.spec.disks).await?;
     if changed.fields.is_empty() {
         // Everything is as wanted. Without a field, the request would be about all of them.
         changed.fields.push("agent".to_owned());

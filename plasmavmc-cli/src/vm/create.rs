@@ -4,10 +4,10 @@ use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 
 use plasmavmc_proto::api::{
-    Affinity, Cdrom, CloudInit, Cpu, CreateVmRequest, DirectBoot, DiskLocation, Firmware, GetOperationRequest, Nic, Vm,
-    VmSpec, WhoAmIRequest, disk_location, nic,
+    Affinity, Cdrom, CloudInit, Cpu, CreateVmRequest, DirectBoot, DiskLocation, Firmware, GetOperationRequest,
+    GetVmDefaultsRequest, Nic, Vm, VmSpec, WhoAmIRequest, disk_location, nic,
 };
-use plasmavmc_types::AllowedPorts;
+use plasmavmc_types::{AllowedPorts, VmDefaults};
 
 use super::file::read_over;
 use super::look::current;
@@ -21,12 +21,7 @@ use crate::parse::{DiskArg, as_typed};
 use crate::show::{addresses, vm_line};
 use crate::{image, ops, progress, show};
 
-/// For a VM with an image or an ISO, if nothing else is given: enough for every image that publishers offer.
-const USUAL_VCPUS: u32 = 2;
-const USUAL_MEMORY_MB: u64 = 2048;
 const SSH: u16 = 22;
-/// The private network that every cluster has from the beginning.
-const USUAL_NETWORK: &str = "private";
 /// The flags for the disk `root`, as the server's refusals name them for a `--disk`.
 const OF_ROOT: [(&str, &str); 3] = [
     ("size= of root", "--size"),
@@ -41,15 +36,16 @@ pub async fn run(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     let has_root = args.image.is_some() || !args.isos.is_empty();
     let mut files = args.guest.ssh_keys.iter().map(Path::new);
     let private_key = files.find_map(guest::private_key_beside);
-    let has_usual_nic = has_root && args.nics.is_empty() && args.file.is_none();
+    let defaults = if has_root {
+        defaults(context).await?
+    } else {
+        VmDefaults::default()
+    };
     let mut request = CreateVmRequest {
         request_id: context.request_id(),
         wait: false,
-        ..request(args)?
+        ..request(args, &defaults)?
     };
-    if let Some(nic) = request.nics.first_mut().filter(|_| has_usual_nic) {
-        nic.network = Some(nic::Network::Named(usual_network(context).await?));
-    }
     if let Some(cloud_init) = &mut request.cloud_init {
         guest::choose_keys(context, cloud_init).await?;
     }
@@ -72,14 +68,17 @@ pub async fn run(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     })
 }
 
-/// A limited user may be allowed only other networks.
-async fn usual_network(context: &Context) -> Result<String, Failure> {
-    let me = context.client.ask("look up your networks", WhoAmIRequest {}).await?;
-    let allowed = me.only.unwrap_or_default().networks;
-    let first = allowed
-        .first()
-        .filter(|_| allowed.iter().all(|network| network != USUAL_NETWORK));
-    Ok(first.map_or(USUAL_NETWORK, String::as_str).to_owned())
+async fn defaults(context: &Context) -> Result<VmDefaults, Failure> {
+    let answer = context
+        .client
+        .ask("look up the defaults of a new VM", GetVmDefaultsRequest {})
+        .await?;
+    Ok(VmDefaults {
+        vcpus: answer.vcpus,
+        memory_mb: answer.memory_mb,
+        disk_mb: answer.disk_mb,
+        network: answer.network,
+    })
 }
 
 async fn made(
@@ -210,7 +209,7 @@ pub(super) async fn operation_of(
 }
 
 /// Reads the file first; flags override it.
-fn request(args: CreateArgs) -> Result<CreateVmRequest, Failure> {
+fn request(args: CreateArgs, defaults: &VmDefaults) -> Result<CreateVmRequest, Failure> {
     let mut request = CreateVmRequest::default();
     if let Some(file) = &args.file {
         request = read_over(&request, file)?;
@@ -234,7 +233,7 @@ fn request(args: CreateArgs) -> Result<CreateVmRequest, Failure> {
     let has_disk = !request.disks.is_empty() || !args.disks.is_empty();
     if has_image || args.size.is_some() || args.pool.is_some() || (has_iso && !has_disk) {
         // Only an image can decide about the size.
-        let size_mb = args.size.or((!has_image).then_some(image::USUAL_MB));
+        let size_mb = args.size.or((!has_image).then_some(defaults.disk_mb));
         let root = DiskArg::root(args.image.unwrap_or_default(), size_mb, args.pool);
         request.disks.insert(0, root.named(&request.name, 0, None));
     }
@@ -252,7 +251,7 @@ fn request(args: CreateArgs) -> Result<CreateVmRequest, Failure> {
     }
     add_discs(&mut request, args.isos, args.cdroms);
     if has_image || has_iso {
-        set_usual(&mut request);
+        set_usual(&mut request, defaults);
     }
     if has_image || args.guest != GuestArgs::default() {
         let cloud_init = request.cloud_init.get_or_insert_with(CloudInit::default);
@@ -284,17 +283,17 @@ fn add_discs(request: &mut CreateVmRequest, isos: Vec<String>, files: Vec<String
 }
 
 /// Sets what neither the user nor the file has said about a VM with an image or an ISO.
-pub fn set_usual(request: &mut CreateVmRequest) {
+pub fn set_usual(request: &mut CreateVmRequest, defaults: &VmDefaults) {
     if request.vcpus == 0 {
-        request.vcpus = USUAL_VCPUS;
+        request.vcpus = defaults.vcpus;
     }
     if request.memory_mb == 0 {
-        request.memory_mb = USUAL_MEMORY_MB;
+        request.memory_mb = defaults.memory_mb;
     }
     if request.nics.is_empty() {
         request.nics.push(Nic {
             name: "net0".to_owned(),
-            network: Some(nic::Network::Named(USUAL_NETWORK.to_owned())),
+            network: Some(nic::Network::Named(defaults.network.clone())),
             ..Nic::default()
         });
     }
@@ -397,7 +396,7 @@ mod tests {
 
     fn made(line: &str) -> Result<CreateVmRequest, String> {
         let (_, args) = parsed(line)?;
-        request(args).map_err(|failure| failure.to_string())
+        request(args, &VmDefaults::default()).map_err(|failure| failure.to_string())
     }
 
     fn minimal() -> CreateVmRequest {

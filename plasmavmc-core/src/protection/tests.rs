@@ -87,3 +87,38 @@ fn of_a_lease_is_left_what_was_not_silent() {
     unheard.heard.ago_ms.clear();
     assert_eq!(left(&unheard), 0);
 }
+
+#[test]
+fn a_host_may_fail_if_a_majority_remains_and_every_vm_would_start_elsewhere() {
+    let voters = |online: usize, all: usize| {
+        (0..all)
+            .map(|index| Voter {
+                name: format!("h{index}"),
+                is_online: index < online,
+            })
+            .collect::<Vec<_>>()
+    };
+    let unprotected = [Unprotected {
+        vm: vm_id(1),
+        host: host_id(1),
+        why: String::new(),
+    }];
+    let losses = [Loss {
+        host: host_id(1),
+        homeless: vec![vm_id(2)],
+    }];
+    assert_eq!(tolerance(&voters(2, 2), &unprotected, &losses), Tolerance::TooFewVoters);
+    assert_eq!(
+        tolerance(&voters(3, 4), &[], &[]),
+        Tolerance::VotersOffline(vec!["h3".to_owned()])
+    );
+    assert_eq!(tolerance(&voters(4, 5), &[], &[]), Tolerance::Tolerant);
+    assert_eq!(
+        tolerance(&voters(3, 3), &unprotected, &losses),
+        Tolerance::Unprotected(vec![vm_id(1)])
+    );
+    assert_eq!(
+        tolerance(&voters(3, 3), &[], &losses),
+        Tolerance::NoCapacity(losses[0].clone())
+    );
+}

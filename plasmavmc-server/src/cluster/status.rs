@@ -5,12 +5,13 @@ use std::time::Duration;
 use chainfire::kv::Consistency;
 use chainfire::service::ClusterService as MemberService;
 use chainfire::wire::CallKind;
-use plasmavmc_core::backups;
-use plasmavmc_core::protection;
+use plasmavmc_core::protection::{Tolerance, Voter};
 use plasmavmc_core::scope::Scope;
 use plasmavmc_core::view::{ClusterView, Heard, HostView};
 use plasmavmc_core::visible::{self, HostState};
-use plasmavmc_proto::api::{ClusterMember, ClusterStatus, HostLease, HostLoss, Unprotected};
+use plasmavmc_core::{backups, protection};
+use plasmavmc_proto::api::failure_tolerance::Verdict;
+use plasmavmc_proto::api::{ClusterMember, ClusterStatus, FailureTolerance, HostLease, HostLoss, Unprotected};
 use plasmavmc_types::VmState;
 
 use super::{reach, rotate};
@@ -60,6 +61,7 @@ pub async fn status(place: &Member, scope: &Scope) -> Result<ClusterStatus, ApiE
     status.cluster_id = store.cluster_id;
     status.term = store.term;
     status.has_quorum = has_quorum;
+    status.tolerance.take_if(|_| !has_quorum);
     status.version = env!("CARGO_PKG_VERSION").to_owned();
     status.commit_latency_ms = commit_latency_ms;
     let mut warnings = store_warnings(&status, &store.problem, &store.repaired);
@@ -152,25 +154,55 @@ fn protect(status: &mut ClusterStatus, scope: &Scope, view: &ClusterView, heard:
         left_ms: protection::lease_left_ms(view, heard, host),
     });
     status.leases = leases.collect();
-    let unprotected = protection::unprotected(view, voters)
-        .into_iter()
-        .filter(|told| scope.sees(view, told.vm))
-        .map(|told| Unprotected {
-            vm: view.vm_name(told.vm),
-            host: view.host_name(told.host),
-            reason: told.why,
-        });
+    let mut unprotected = protection::unprotected(view, voters);
+    unprotected.retain(|told| scope.sees(view, told.vm));
+    let mut losses = protection::losses(view, heard);
+    for loss in &mut losses {
+        loss.homeless.retain(|vm| scope.sees(view, *vm));
+    }
+    // The cluster waits some seconds before it gives a host up. The user need not.
+    let is_late = |name: &str| {
+        view.host_named(name)
+            .and_then(|host| heard.ago_ms.get(&host))
+            .is_some_and(|ago_ms| *ago_ms > view.timings().heartbeat_ms * 5 / 2)
+    };
+    let voting = status.members.iter().filter(|member| member.role != "learner");
+    let voting: Vec<Voter> = voting
+        .map(|member| Voter {
+            name: member.name.clone(),
+            is_online: member.is_reachable && !is_late(&member.name),
+        })
+        .collect();
+    status.tolerance = Some(shown_tolerance(
+        view,
+        protection::tolerance(&voting, &unprotected, &losses),
+    ));
+    let unprotected = unprotected.into_iter().map(|told| Unprotected {
+        vm: view.vm_name(told.vm),
+        host: view.host_name(told.host),
+        reason: told.why,
+    });
     status.unprotected = unprotected.collect();
-    let losses = protection::losses(view, heard).into_iter().map(|loss| HostLoss {
+    let losses = losses.into_iter().map(|loss| HostLoss {
         host: view.host_name(loss.host),
-        homeless: loss
-            .homeless
-            .iter()
-            .filter(|vm| scope.sees(view, **vm))
-            .map(|vm| view.vm_name(*vm))
-            .collect(),
+        homeless: loss.homeless.iter().map(|vm| view.vm_name(*vm)).collect(),
     });
     status.losses = losses.collect();
+}
+
+fn shown_tolerance(view: &ClusterView, tolerance: Tolerance) -> FailureTolerance {
+    let (verdict, hosts, vms) = match tolerance {
+        Tolerance::Tolerant => (Verdict::Tolerant, Vec::new(), Vec::new()),
+        Tolerance::TooFewVoters => (Verdict::TooFewVoters, Vec::new(), Vec::new()),
+        Tolerance::VotersOffline(hosts) => (Verdict::VotersOffline, hosts, Vec::new()),
+        Tolerance::Unprotected(vms) => (Verdict::UnprotectedVms, Vec::new(), vms),
+        Tolerance::NoCapacity(loss) => (Verdict::NoCapacity, vec![view.host_name(loss.host)], loss.homeless),
+    };
+    FailureTolerance {
+        verdict: verdict.into(),
+        hosts,
+        vms: vms.into_iter().map(|vm| view.vm_name(vm)).collect(),
+    }
 }
 
 fn known_hosts(view: &ClusterView) -> impl Iterator<Item = (&plasmavmc_types::HostId, &HostView)> {

@@ -59,7 +59,14 @@ const TABLE: &[(&str, Needs, &[&str])] = &[
     (
         "plasmavmc.VmService",
         VIEWER,
-        &["GetVm", "ListVms", "WatchVms", "ExplainVm", "GetVmTelemetry"],
+        &[
+            "GetVm",
+            "ListVms",
+            "WatchVms",
+            "ExplainVm",
+            "GetVmTelemetry",
+            "GetVmDefaults",
+        ],
     ),
     (
         "plasmavmc.VmService",

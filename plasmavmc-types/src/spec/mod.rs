@@ -388,5 +388,26 @@ impl From<VmSpec> for VmSpecFields {
     }
 }
 
+/// What a new VM with an image or an ISO gets unless its owner chooses: enough for every image of the catalogue.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VmDefaults {
+    pub vcpus: u32,
+    pub memory_mb: u64,
+    /// A disk is never smaller than its image.
+    pub disk_mb: u64,
+    pub network: String,
+}
+
+impl Default for VmDefaults {
+    fn default() -> Self {
+        Self {
+            vcpus: 2,
+            memory_mb: 2048,
+            disk_mb: 10 * 1024,
+            network: "private".to_owned(),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests;

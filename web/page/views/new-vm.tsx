@@ -16,10 +16,10 @@ import { LABELS_HINT, NAME_RULE, mistakesIn, parseLabels, wrongSize } from './vm
 const DEFAULTS = {
   name: '',
   image: '',
-  vcpus: '2',
-  memory: '2G',
-  size: '20G',
-  network: 'private',
+  vcpus: '',
+  memory: '',
+  size: '',
+  network: '',
   keys: '',
   pool: 'default',
   copies: '',
@@ -66,16 +66,16 @@ function requestFor(
   };
 }
 
-function commandFor(values: Values, isIso: boolean): string {
+function commandFor(values: Values, defaults: Values, isIso: boolean): string {
   const quoted = (text: string) => (/^[\w.=/-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`);
   const flag = (name: string, value: string) => `--${name} ${quoted(value)}`;
-  const changed = (['vcpus', 'memory', 'pool', 'copies'] as const).filter((name) => values[name] !== DEFAULTS[name]);
+  const changed = (['vcpus', 'memory', 'pool', 'copies'] as const).filter((name) => values[name] !== defaults[name]);
   const words = [
     `plasmavmc vm create ${quoted(values.name || 'NAME')}`,
     flag(isIso ? 'iso' : 'image', values.image),
     flag('size', values.size),
     ...changed.map((name) => flag(name, values[name])),
-    values.network !== DEFAULTS.network && flag('nic', `network=${values.network}`),
+    values.network !== defaults.network && flag('nic', `network=${values.network}`),
     values.uefi && '--uefi',
     isIso && flag('agent', 'optional'),
     ...Object.entries(parseLabels(values.labels)).map((label) => flag('label', label.join('='))),
@@ -103,28 +103,38 @@ function fileFor(values: Values, isIso: boolean, isMissing: boolean): string {
   return `environment: ${name}\n${images}vms:\n  ${name}:\n    ${fields.filter(Boolean).join('\n    ')}`;
 }
 
+const typedSize = (mb: bigint) => (mb % 1024n ? `${mb}M` : `${mb / 1024n}G`);
+
 async function choices() {
-  const [{ images }, { offers }, { networks }, { sshKeys }] = await Promise.all([
+  const [{ images }, { offers }, { networks }, { sshKeys }, defaults] = await Promise.all([
     api.images.listImages({}),
     api.images.listOffers({}),
     api.networks.listNetworks({}),
     api.cluster.setSshKeys({}),
+    api.vms.getVmDefaults({}),
   ]);
   return {
     images,
     offers: offers.filter((offer) => images.every(({ name }) => name !== offer.name)),
     networks,
     sshKeys,
+    defaults: {
+      ...DEFAULTS,
+      vcpus: `${defaults.vcpus}`,
+      memory: typedSize(defaults.memoryMb),
+      size: typedSize(defaults.diskMb),
+      network: defaults.network,
+    },
   };
 }
 
 export function NewVm() {
   const loaded = useLoaded(choices, [], 30_000);
-  const { images = [], offers = [], networks = [], sshKeys = [] } = loaded.data ?? {};
+  const { images = [], offers = [], networks = [], sshKeys = [], defaults = DEFAULTS } = loaded.data ?? {};
   const first = images.find(({ iso }) => !iso) ?? offers.find(({ name }) => name.startsWith('debian')) ?? offers[0];
-  const network = networks.find(({ name }) => name === DEFAULTS.network) ?? networks[0];
+  const network = networks.find(({ name }) => name === defaults.network) ?? networks[0];
   const form = useForm(
-    { ...DEFAULTS, image: first?.name ?? '', network: network?.name ?? '' },
+    { ...defaults, image: first?.name ?? '', network: network?.name ?? '' },
     (path) => FIELDS.find(([pattern]) => pattern.test(path))?.[1],
     draft,
   );
@@ -236,7 +246,7 @@ export function NewVm() {
             </Form>
           </div>
           <div>
-            <Copy label="The same as a command" text={commandFor(form.values, isIso)} />
+            <Copy label="The same as a command" text={commandFor(form.values, defaults, isIso)} />
             <Copy label="The same as a file for plasmavmc apply" text={fileFor(form.values, isIso, !image)} />
           </div>
         </div>

@@ -14,7 +14,7 @@ use plasmavmc_types::{
 use prost::Message;
 use uuid::Uuid;
 
-use super::images::take_images;
+use super::images::{apply_defaults, take_images};
 use super::limited::{label, refuse_escape, refuse_name};
 use super::reach::refuse_reach;
 use super::{hear_of_bridges, new_mac, shown, unknown_names, wait_for_done};
@@ -161,9 +161,10 @@ pub(super) fn asked(request: &api::CreateVmRequest) -> Result<Asked, ApiError> {
 /// The specification in a request, unless it is too large to look at.
 pub(in crate::api) fn spec_in(request: &api::CreateVmRequest) -> Result<api::VmSpec, ApiError> {
     // Its fields have the same numbers in both messages; a test compares them.
-    let spec = api::VmSpec::decode(request.encode_to_vec().as_slice())
+    let mut spec = api::VmSpec::decode(request.encode_to_vec().as_slice())
         .map_err(|error| ApiError::Internal(format!("a request does not read as a specification: {error}")))?;
     refuse_large(&spec)?;
+    apply_defaults(&mut spec);
     Ok(spec)
 }
 

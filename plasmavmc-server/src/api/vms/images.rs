@@ -4,7 +4,7 @@
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::disk_location::Location;
 use plasmavmc_proto::api::{self};
-use plasmavmc_types::{Image, ImageName};
+use plasmavmc_types::{Image, ImageName, VmDefaults};
 
 use crate::api::images::USUAL_POOL;
 
@@ -109,7 +109,7 @@ fn take(disk: &mut api::Disk, image: &Image) -> Result<(), (&'static str, String
         ));
     }
     match disk.size_mb {
-        0 => disk.size_mb = image.size_mb,
+        0 => disk.size_mb = image.size_mb.max(VmDefaults::default().disk_mb),
         size_mb if size_mb < image.size_mb => {
             let problem = format!(
                 "is {size_mb}, but image {} has {} MB: disks only grow",
@@ -142,4 +142,18 @@ fn unknown(view: &ClusterView, name: &str, is_iso: bool) -> String {
         false => ("image", "image pull"),
     };
     format!("names {kind} '{name}', which the cluster does not have; {known}. 'plasmavmc {command}' gets one")
+}
+
+/// Gives a new VM with an image or an ISO the vCPUs and the memory that its request leaves open.
+pub fn apply_defaults(spec: &mut api::VmSpec) {
+    if spec.disks.iter().all(|disk| disk.image.is_empty()) && spec.cdroms.iter().all(|drive| drive.iso.is_empty()) {
+        return;
+    }
+    let defaults = VmDefaults::default();
+    if spec.vcpus == 0 {
+        spec.vcpus = defaults.vcpus;
+    }
+    if spec.memory_mb == 0 {
+        spec.memory_mb = defaults.memory_mb;
+    }
 }

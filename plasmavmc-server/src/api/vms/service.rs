@@ -72,6 +72,20 @@ impl VmService for Api {
         calls::power(self, request).await
     }
 
+    async fn get_vm_defaults(
+        &self,
+        request: Request<api::GetVmDefaultsRequest>,
+    ) -> Result<Response<api::VmDefaults>, Status> {
+        let backend = self.backend(&request)?;
+        let defaults = backend.cache.read(|view| backend.scope.vm_defaults(view));
+        Ok(Response::new(api::VmDefaults {
+            vcpus: defaults.vcpus,
+            memory_mb: defaults.memory_mb,
+            disk_mb: defaults.disk_mb,
+            network: defaults.network,
+        }))
+    }
+
     async fn get_vm(&self, request: Request<GetVmRequest>) -> Result<Response<Vm>, Status> {
         let role = Caller::of(&request).role;
         let mut vm = read::get(&self.backend(&request)?, request.into_inner()).await?;

@@ -44,8 +44,7 @@ pub async fn whole(cluster: &Cluster, client: &Persistent<'_>, case: &str) -> Re
     let mut request = bare(&name);
     request.disks.push(Disk {
         image: IMAGE.to_owned(),
-        // As large as the image.
-        size_mb: 0,
+        size_mb: GROWN_MB - 4,
         ..disk(SPARE_POOL, &name)
     });
     life.create(request).await?;
