@@ -117,8 +117,8 @@ pub fn refuse_change(vm: &VmView, wanted: &VmSpec) -> Result<(), Rejection> {
     };
     let name = &spec.name;
     let message = format!(
-        "VM {name} is not off, and its guest uses {address}, the address of card {card}, until its next start: \
-         'plasmavmc vm stop {name}', and then change it"
+        "VM {name} is not off, and its guest uses {address}, the address of card {card}, until its next start: stop \
+         the VM first"
     );
     Err(lifecycle::refusal(Code::FailedPrecondition, "VM_RUNNING", message))
 }

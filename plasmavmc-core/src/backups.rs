@@ -70,20 +70,17 @@ fn leftovers(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
         let (vm, name) = (record.id(), &record.spec().name);
         let test = view.operations.get(&OperationId::from_uuid(vm.as_uuid()));
         let replaced = points::of(view, vm).replaced.filter(|_| !record.is_deleted());
-        let text = if is_expired(view, record, earlier_ms)
-            && test.is_none_or(|job| job.value.updated_at_ms < earlier_ms)
-        {
-            format!(
-                "temporary VM {name} has expired, and its host has not deleted it: 'plasmavmc vm delete {name} --force'"
-            )
-        } else if replaced.is_some_and(|replaced| replaced.is_expired(earlier_ms)) {
-            format!(
-                "the replaced disks of VM {name} have expired, and its host has not deleted them: 'plasmavmc vm snapshot \
-                 delete {name} undo'"
-            )
-        } else {
-            return None;
-        };
+        let text =
+            if is_expired(view, record, earlier_ms) && test.is_none_or(|job| job.value.updated_at_ms < earlier_ms) {
+                format!("temporary VM {name} has expired, and its host has not deleted it: delete the VM with force")
+            } else if replaced.is_some_and(|replaced| replaced.is_expired(earlier_ms)) {
+                format!(
+                    "the replaced disks of VM {name} have expired, and its host has not deleted them: delete its \
+                 snapshot undo"
+                )
+            } else {
+                return None;
+            };
         Some((
             format!("leftover {vm}"),
             Problem {
@@ -290,7 +287,7 @@ pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
         if !target.value.is_key_confirmed {
             let text = format!(
                 "without its key, nobody can read backup target {name} once this cluster is lost. Keep a copy elsewhere, \
-                 and confirm it: 'plasmavmc backup target confirm {name}'"
+                 and then confirm the key of the backup target"
             );
             add(format!("key {name}"), LONG_MS, text);
         }
@@ -304,8 +301,7 @@ pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
     }
     for (name, plan) in &view.backup_plans {
         if let Some(why) = unmatched(view, &plan.value) {
-            let text =
-                format!("backup plan {name} {why}: change it with 'plasmavmc backup plan set {name}', or delete it");
+            let text = format!("backup plan {name} {why}: change the plan, or delete it");
             add(format!("plan {name}"), SHORT_MS, text);
         }
     }

@@ -103,7 +103,8 @@ pub fn refusal(view: &ClusterView, spec: &VmSpec, voters: usize) -> Option<Strin
     let stays =
         opened_in_place(spec, spec.is_replicated()).find(|opened| !opened.is_looked_for() && !can_open(opened))?;
     Some(format!(
-        "{stays} can be opened on one host only: give the VM two copies of its disks (--copies 2), put it on a pool that two hosts share, or leave ha to auto"
+        "{stays} can be opened on one host only: give the VM two copies of its disks, put it on a pool that two \
+         hosts share, or leave ha to auto"
     ))
 }
 

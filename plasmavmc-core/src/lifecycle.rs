@@ -81,6 +81,16 @@ pub struct Rejection {
     pub message: String,
     /// The operation that is in progress instead.
     pub operation: Option<OperationId>,
+    /// The names from which a client words its remedy: `vm`, `host`.
+    pub details: Vec<(&'static str, String)>,
+}
+
+impl Rejection {
+    #[must_use]
+    pub fn with(mut self, key: &'static str, value: impl ToString) -> Self {
+        self.details.push((key, value.to_string()));
+        self
+    }
 }
 
 impl From<Rejection> for OperationError {
@@ -154,7 +164,7 @@ fn admit_with(
     let (state, step) = match verdict {
         Verdict::Refused(reason, what_to_do) => {
             let message = format!("VM {name} is {}: {what_to_do}", shown.state);
-            return Err(refusal(Code::FailedPrecondition, reason, message));
+            return Err(refusal(Code::FailedPrecondition, reason, message).with("vm", name));
         }
         Verdict::IsSo(step) => (OperationState::Done, step.to_owned()),
         // Its hosts follow the record of the migration. None of them takes the operation first.
@@ -240,8 +250,8 @@ pub fn refuse_protected(spec: &VmSpec) -> Result<(), Rejection> {
         return Ok(());
     }
     let name = &spec.name;
-    let message = format!("VM {name} is protected: 'plasmavmc vm update {name} --unprotected' allows its deletion");
-    Err(refusal(Code::FailedPrecondition, "VM_PROTECTED", message))
+    let message = format!("VM {name} has deletion protection: turn that off first");
+    Err(refusal(Code::FailedPrecondition, "VM_PROTECTED", message).with("vm", name))
 }
 
 fn refuse_conflict(
@@ -285,6 +295,7 @@ pub fn refusal(code: Code, reason: &'static str, message: String) -> Rejection {
         reason,
         message,
         operation: None,
+        details: Vec::new(),
     }
 }
 

@@ -40,10 +40,9 @@ pub fn original(view: &ClusterView, vm: VmId, wanted: &str) -> Result<Original, 
     refuse_deleted(&record.value, &[])?;
     let spec = record.value.spec();
     let name = &spec.name;
-    let refuse = |reason, message| Err(refusal(Code::FailedPrecondition, reason, message));
+    let refuse = |reason, message| Err(refusal(Code::FailedPrecondition, reason, message).with("vm", name));
     if !is_off(known) {
-        let message =
-            format!("VM {name} is not off, and only then its disks can be copied: 'plasmavmc vm stop {name}'");
+        let message = format!("VM {name} is not off: stop it before its disks are copied");
         return refuse("VM_RUNNING", message);
     }
     if let Some(why) = crate::points::holds_back(view, vm) {

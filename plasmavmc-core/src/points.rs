@@ -214,8 +214,8 @@ impl<'a> AtHome<'a> {
         })?;
         let is_behind = |known: Known<'_>| known.copy(found.host).is_none_or(|copy| copy.state != CopyState::In);
         if Known::of(view, id).is_some_and(is_behind) {
-            let message = format!("the host of VM {name} does not have all its data: 'plasmavmc vm get {name}'");
-            return Err(not_now("DISKS_ELSEWHERE", message));
+            let message = format!("the host of VM {name} does not have all its data: check the state of its replicas");
+            return Err(not_now("DISKS_ELSEWHERE", message).with("vm", name));
         }
         Ok(found)
     }
@@ -280,11 +280,10 @@ impl<'a> AtHome<'a> {
         let raw = self.disks().into_iter().find(|disk| disk.format == DiskFormat::Raw);
         if let Some(disk) = raw {
             let message = format!(
-                "disk {} of VM {name} is raw, and snapshots and backups need qcow2. 'plasmavmc vm clone' makes a VM \
-                 with such disks",
+                "disk {} of VM {name} is raw, and snapshots and backups need qcow2. A clone of the VM has such disks",
                 disk.name
             );
-            return Err(not_now("DISK_IS_RAW", message));
+            return Err(not_now("DISK_IS_RAW", message).with("vm", name));
         }
         let snapshots = of(self.view, self.id()).snapshots;
         match work {
@@ -410,8 +409,8 @@ pub fn problems(view: &ClusterView) -> BySubject<Problem> {
                 continue;
             };
             let text = format!(
-                "snapshot {} of VM {name} is missing on host {}, and can be used only where 'plasmavmc vm snapshot list {name}' \
-                 shows it. Its last copy is kept, also on a drained host, until you delete the snapshot",
+                "snapshot {} of VM {name} is missing on host {}, and can be used only on the hosts that have it. \
+                 Its last copy is kept, also on a drained host, until you delete the snapshot",
                 snapshot.name,
                 view.host_name(*lacking)
             );
@@ -459,8 +458,8 @@ pub fn find(view: &ClusterView, vm: VmId, name: &ShortName) -> Result<(usize, Sn
     let mut snapshots = of(view, vm).snapshots.into_iter().enumerate();
     snapshots.find(|(_, snapshot)| snapshot.name == *name).ok_or_else(|| {
         let vm = view.vm_name(vm);
-        let message = format!("VM {vm} has no snapshot {name}: 'plasmavmc vm snapshot list {vm}' shows those it has");
-        refusal(Code::NotFound, "SNAPSHOT_NOT_FOUND", message)
+        let message = format!("VM {vm} has no snapshot {name}");
+        refusal(Code::NotFound, "SNAPSHOT_NOT_FOUND", message).with("vm", vm)
     })
 }
 

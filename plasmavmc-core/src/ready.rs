@@ -75,7 +75,7 @@ pub fn lacks(view: &ClusterView, vm: VmId, when: &ReadyWhen) -> String {
         ReadyWhen::Port(port) => port,
         ReadyWhen::Script(_) => return format!("the script of VM {name}, which has not succeeded yet"),
     };
-    let instead = format!("a script can tell instead: 'plasmavmc vm update {name} --ready-when script:COMMAND'");
+    let instead = format!("set ready_when of VM {name} to a script instead");
     let why = match way(view, vm, *port) {
         Ok(_) => "which accepts no connections yet".to_owned(),
         Err(NoWay::NotAllowed) => "which is not among the ports that this VM allows".to_owned(),

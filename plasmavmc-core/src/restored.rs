@@ -191,7 +191,7 @@ pub fn check_free(view: &ClusterView, vm: VmId, spec: &VmSpec) -> Result<(), Rej
     } else if let Some(port) = ports.find(|port| view.exposed_ports.contains_key(port)) {
         format!("another VM has the exposed port {port} of VM {name}: free it, or choose another name")
     } else if let Some(NicNetwork::Named(network)) = spec.nics.iter().find(is_missing).map(|nic| &nic.network) {
-        format!("VM {name} needs network {network}: 'plasmavmc network create {network}'")
+        format!("VM {name} needs network {network}: create that network first")
     } else {
         return Ok(());
     };

@@ -27,7 +27,7 @@ pub fn unknown_places(view: &ClusterView, wanted: &VmSpec, before: Option<&VmSpe
             }
             (NicNetwork::Named(network), _) if !networks.contains(network) => {
                 let problem = problem("network", network, "is not there", &networks);
-                format!("{problem}. 'plasmavmc network create' makes one")
+                format!("{problem}. Create the network first")
             }
             _ => continue,
         };
@@ -155,9 +155,7 @@ mod tests {
         check(
             &cluster,
             |fields| fields.nics = vec![nic(lan("land"))],
-            &[
-                "nics[0].network names network 'land', which is not there; there are: lan. 'plasmavmc network create' makes one",
-            ],
+            &["nics[0].network names network 'land', which is not there; there are: lan. Create the network first"],
         );
         check(
             &Cluster::of_hosts(1),

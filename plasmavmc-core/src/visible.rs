@@ -289,10 +289,7 @@ fn reported_reason(vm: &VmView, status: &plasmavmc_types::VmStatus) -> String {
 
 /// The reason for a failed start, and what to do about it. The VM keeps its name.
 pub(crate) fn after_failure(reason: &str, name: &VmName) -> String {
-    format!(
-        "{reason}; 'plasmavmc vm update {name}' corrects it and tries again, 'plasmavmc vm start {name}' tries again as it \
-         is, 'plasmavmc vm delete {name}' removes it"
-    )
+    format!("{reason}; update or start VM {name} to try again, or delete it")
 }
 
 fn pause_reason(cause: plasmavmc_types::PauseCause) -> &'static str {

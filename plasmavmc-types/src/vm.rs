@@ -145,7 +145,7 @@ impl VmRecord {
                 checks.require(!is_raw || format == DiskFormat::Raw, format!("disks[{index}].format"), || {
                     format!(
                         "is qcow2, but {location} is raw, and the format of a volume cannot change. Use another volume \
-                         name for a new disk, or 'plasmavmc vm clone' to convert this one"
+                         name for a new disk, or clone the VM to convert this one"
                     )
                 });
             }

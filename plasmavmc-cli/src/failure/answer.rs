@@ -5,6 +5,8 @@ use std::time::Duration;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
+use super::remedies;
+
 /// A refusal, parsed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
@@ -40,6 +42,9 @@ impl Answer {
         if let Some(info) = details.error_info() {
             answer.reason.clone_from(&info.reason);
             answer.remedies.extend(info.metadata.get("remedy").cloned());
+            if answer.remedies.is_empty() {
+                answer.remedies = remedies::for_reason(&info.reason, |key| info.metadata.get(key));
+            }
         }
         if let Some(request) = details.bad_request() {
             let fields = request.field_violations.iter();

@@ -3,6 +3,7 @@
 //! Must never: invent a rule or soften an error. The server's message and remedy are printed as they are.
 
 mod answer;
+mod remedies;
 mod text;
 
 use std::io;

@@ -7,7 +7,7 @@ use plasmavmc_proto::convert::code::code_name;
 use serde_json::{Value, json};
 use tonic::Code;
 
-use super::{Answer, Exit, Failure, Tried, Why};
+use super::{Answer, Exit, Failure, Tried, Why, remedies};
 use crate::loopback::is_loopback;
 
 pub const LOG_IN: &str = "log in: plasmavmc login INVITATION; an admin gets one with: plasmavmc user add NAME --role \
@@ -100,6 +100,7 @@ impl Failure {
     fn remedies(&self) -> Vec<String> {
         match self {
             Failure::Answered { answer, .. } | Failure::NotStarted { answer, .. } => remedies_of(answer),
+            Failure::Operation { operation } => remedies::for_operation(operation),
             Failure::Nobody { tried, request_id, .. } => remedies_of_nobody(tried, self.exit(), request_id.as_deref()),
             Failure::StillRunning { operation, .. } => vec![
                 format!("it goes on; wait for it: plasmavmc op wait {}", operation.id),
@@ -144,8 +145,6 @@ fn remedies_of(answer: &Answer) -> Vec<String> {
     // Only if the server sent no remedy of its own.
     let remedy = match answer.code {
         Code::Unimplemented => "the server is older than this command; upgrade it, or use its own plasmavmc",
-        // The messages of most refusals name a command themselves.
-        Code::Unauthenticated | Code::PermissionDenied if answer.message.contains("plasmavmc ") => return Vec::new(),
         Code::Unauthenticated => LOG_IN,
         Code::PermissionDenied => "see your role: plasmavmc whoami; an admin can give you another",
         _ => return Vec::new(),

@@ -130,8 +130,8 @@ pub fn refuse_change(view: &ClusterView, vm: VmId, new: &VmSpec) -> Option<Strin
     let name = &old.name;
     if old.is_replicated() && known.status.is_some() {
         return Some(format!(
-            "are replicated, so the only change they allow is to grow: first 'plasmavmc vm update {name} --copies 1', then this change, \
-             then '--copies 2'. The VM keeps running"
+            "are replicated, so the only change they allow is to grow: set the copies of VM {name} to 1, make this \
+             change, then set them to 2 again. The VM keeps running"
         ));
     }
     let known = Known::of(view, vm)?;

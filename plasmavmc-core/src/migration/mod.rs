@@ -95,7 +95,7 @@ impl<'a> Chooser<'a> {
         };
         if record.value.spec().tpm {
             return Err(refused(
-                "the state of its TPM moves only while it is off (--cold)".to_owned(),
+                "the state of its TPM moves only while it is off, in a cold migration".to_owned(),
             ));
         }
         let copies_disks = copies_disks(view, &record.value);

@@ -34,11 +34,9 @@ pub fn cancel(operation: &Stored<Operation>, vm: Option<&VmView>, now_ms: u64) -
         return Ok(migration::delete(*vm_id, migration).replace_operation(operation, cancelled));
     }
     let why_not = match operation.value.state {
-        _ if *kind == OperationKind::Delete => Some("cannot be taken back".to_owned()),
+        _ if *kind == OperationKind::Delete => Some("cannot be taken back"),
         OperationState::Pending => None,
-        _ => Some(format!(
-            "has begun and goes on to its end, which 'plasmavmc op wait {id}' waits for"
-        )),
+        _ => Some("has begun and can no longer be cancelled"),
     };
     if let Some(why_not) = why_not {
         let message = format!("the {kind} of VM {name} {why_not}");
@@ -72,9 +70,7 @@ fn has_started(vm: &VmView) -> bool {
 pub(crate) fn cancelled(kind: OperationKind, record: &VmRecord) -> String {
     let name = &record.spec().name;
     match kind.starts_vm() && record.power() == PowerWanted::Off {
-        true => format!(
-            "VM {name} stays switched off: 'plasmavmc vm start {name}' starts it, 'plasmavmc vm delete {name}' deletes it"
-        ),
+        true => format!("VM {name} stays switched off until you start it"),
         false => "cancelled before it began".to_owned(),
     }
 }

@@ -40,7 +40,7 @@ fn held_back(view: &ClusterView, vm: &VmView, record: &VmRecord) -> Option<Strin
     }?;
     let name = view.host_name(host);
     Some(format!(
-        "host {name} was lost when the cluster was recovered, and may run it: once it is off, take it out with \
-         'plasmavmc cluster remove {name} --dead'"
+        "host {name} was lost when the cluster was recovered, and may run it: once it is off, remove it from the \
+         cluster as dead"
     ))
 }

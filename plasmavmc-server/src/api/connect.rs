@@ -183,7 +183,7 @@ async fn reach_port(place: &Member, vm: VmId, called: &str, port: u16) -> Result
     };
     reached.map_err(|error| {
         let kind = error.kind();
-        let remedy = format!("is the service running? 'plasmavmc vm console {called}' shows the guest");
+        let remedy = format!("is the service running? Check on the console of {called}");
         no_connection(called, &format!("nothing answers at port {port} ({kind}); {remedy}"))
     })
 }
@@ -194,7 +194,7 @@ fn address_of(view: &ClusterView, host: HostId, vm: VmId) -> Result<Ipv4Addr, St
     let address = record.and_then(|record| record.value.spec().nics.iter().find_map(|nic| nic.address));
     address.ok_or_else(|| {
         let way = "it has no card in a private network; connect directly to the address that your router gave it \
-                   ('plasmavmc vm list' shows it once the guest agent answers)";
+                   (the list of VMs shows it once the guest agent answers)";
         match shares_its_card(view, host, vm) {
             Some(host) => format!("{way}, but not from {host}: a host does not reach a VM on its own network card"),
             None => way.to_owned(),

@@ -118,7 +118,7 @@ pub fn owner(backend: &Backend, vm: &str, refuse: Refuse) -> Result<Owner, ApiEr
             return Err(refuse(vm, "it is switched off: start it first"));
         }
         let placement = known.and_then(|vm| vm.placement.as_ref());
-        let placement = placement.ok_or_else(|| refuse(vm, "it is on no host yet; 'plasmavmc vm explain' says why"))?;
+        let placement = placement.ok_or_else(|| refuse(vm, "it is on no host yet"))?;
         let host = placement.value.host;
         let record = view.hosts.get(&host).and_then(|host| host.record.as_ref());
         Ok(Owner {

@@ -32,10 +32,7 @@ const STARTS_WITHIN: Duration = Duration::from_millis(200);
 /// Why a call failed.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum ApiError {
-    #[error(
-        "this server belongs to no cluster: found one with 'plasmavmc cluster init', join one with 'plasmavmc cluster \
-         join', or use one on other machines with 'plasmavmc login'"
-    )]
+    #[error("this server belongs to no cluster: create a cluster, or join one")]
     NotInACluster,
     #[error("this server has just started and opens its store: try again in a moment, or ask another server")]
     Starting,
@@ -43,20 +40,20 @@ pub enum ApiError {
     Invalid(#[from] Invalid),
     #[error("{field} {problem}")]
     Field { field: String, problem: String },
-    #[error("there is no VM {0}: 'plasmavmc vm list' shows those there are")]
+    #[error("there is no VM {0}")]
     VmNotFound(String),
-    #[error("there is no host {0}: 'plasmavmc host list' shows those there are")]
+    #[error("there is no host {0}")]
     HostNotFound(String),
     #[error("there is no operation {0}; ended ones are kept for a while only")]
     OperationNotFound(String),
-    #[error("there is no network {0}: 'plasmavmc network list' shows those there are")]
+    #[error("there is no network {0}")]
     NetworkNotFound(String),
-    #[error("there is a network {0} already: 'plasmavmc network update {0}' changes it")]
+    #[error("there is a network {0} already: update it, or choose another name")]
     NetworkNameTaken(String),
     #[error("VM {vm} is plugged into network {network}: plug it in elsewhere first, or delete it")]
     NetworkInUse { network: String, vm: String },
     #[error(
-        "there is a VM {0} already: 'plasmavmc vm update {0}' changes it, 'plasmavmc vm delete {0}' removes it; or choose \
+        "there is a VM {0} already: update it, delete it, or choose \
          another name"
     )]
     NameTaken(String),
@@ -76,7 +73,7 @@ pub enum ApiError {
     Failed(#[from] OperationError),
     #[error("{}: {}", .0.title(), error_of(.0).map_or("it was cancelled", |error| &error.message))]
     OperationEnded(Box<Operation>),
-    #[error("operation {operation} goes on ({step}); 'plasmavmc op wait {operation}' waits for its end")]
+    #[error("operation {operation} goes on ({step}): wait for its end")]
     StillUnderWay { operation: OperationId, step: String },
     #[error("others changed the same thing at the same time ({tries} tries): try again")]
     Contended { tries: u32 },
@@ -122,27 +119,18 @@ pub enum ApiError {
          name to `names` under [server] in the settings file"
     )]
     ForeignPage(String),
-    #[error(
-        "this server speaks TLS with other machines: log in with 'plasmavmc login' and the line that 'plasmavmc user \
-         add' prints on a host"
-    )]
+    #[error("this server speaks TLS with other machines: connect with TLS, and log in")]
     NotEncrypted,
     #[error(
         "you are not logged in. On a host, use sudo, or join the group plasmavmc ('sudo adduser NAME plasmavmc'). \
-         Elsewhere, in a container, or with plain HTTP, use 'plasmavmc login' with the line that 'plasmavmc user add' prints on a host"
+         Elsewhere, in a container, or with plain HTTP, log in as a user of the cluster"
     )]
     NotLoggedIn,
-    #[error(
-        "this login is not one of the cluster, or no longer: 'plasmavmc user add' on a host prints the line for a new \
-         one"
-    )]
+    #[error("this login is not one of the cluster, or no longer: ask an admin for a new one")]
     LoginRefused,
-    #[error(
-        "this invitation is for a host: 'plasmavmc cluster join' takes it, as root on that host. 'plasmavmc user add' on \
-         a host prints one for a person"
-    )]
+    #[error("this invitation is for a host that joins the cluster: ask an admin for the invitation of a user")]
     LoginOfHost,
-    #[error("this login has expired: 'plasmavmc user add' on a host prints the line for a new one")]
+    #[error("this login has expired: ask an admin for a new one")]
     LoginExpired,
     #[error(transparent)]
     Browser(#[from] BrowserError),
@@ -157,19 +145,16 @@ pub enum ApiError {
     NeedsAdmin(String),
     #[error("only users who see all VMs may {0}: ask an admin")]
     NeedsFullView(&'static str),
-    #[error("there is no user {0}: 'plasmavmc user list' shows those there are")]
+    #[error("there is no user {0}")]
     UserNotFound(String),
-    #[error(
-        "there is a user {0} already: choose another name, or remove that one first, with 'plasmavmc user remove {0}'"
-    )]
+    #[error("there is a user {0} already: choose another name, or remove that one first")]
     UserNameTaken(String),
-    #[error("{name} cannot be the name of this image, because {what}: choose another name, or use --replace")]
+    #[error("{name} cannot be the name of this image, because {what}: choose another name, or replace the image")]
     ImageNameTaken { name: String, what: &'static str },
-    #[error("there is no image {0}: 'plasmavmc image list' shows those there are")]
+    #[error("there is no image {0}")]
     ImageNotFound(String),
     #[error(
-        "no publisher of image {name} is known: 'plasmavmc image list --available' shows what there is, and any other \
-         image needs its address (--url){}",
+        "no publisher of image {name} is known: an image outside the catalogue needs a URL or a file{}",
         did_you_mean(.nearest)
     )]
     NoOffer { name: String, nearest: Vec<String> },
@@ -185,9 +170,9 @@ pub enum ApiError {
         reason: &'static str,
         message: String,
     },
-    #[error("pool {pool} is not on this host: send the file to host {host} (--server)")]
+    #[error("pool {pool} is not on this host: send the file to host {host}")]
     PoolElsewhere { pool: String, host: String },
-    #[error("there is no volume {volume}{}: 'plasmavmc volume list' shows those there are", but_for(.silent))]
+    #[error("there is no volume {volume}{}", but_for(.silent))]
     VolumeNotFound { volume: String, silent: Vec<String> },
     #[error("{volume} is not deleted: {why}")]
     VolumeStays { volume: Volume, code: Code, why: String },
@@ -221,19 +206,13 @@ pub enum ApiError {
 /// Why a join token is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    #[error(
-        "the invitation is not one of this cluster, or no longer: 'plasmavmc cluster token' on a host of the cluster \
-         prints a new one"
-    )]
+    #[error("the invitation is not one of this cluster, or no longer: create a new join token")]
     Unknown,
-    #[error(
-        "this invitation is for a person: 'plasmavmc login' takes it. 'plasmavmc cluster token' on a host of the cluster \
-         prints one for hosts"
-    )]
+    #[error("this invitation is for a person who logs in: a host needs a join token")]
     OfUser,
-    #[error("the invitation has expired: 'plasmavmc cluster token' on a host of the cluster prints a new one")]
+    #[error("the invitation has expired: create a new join token")]
     Expired,
-    #[error("the invitation has been used up: 'plasmavmc cluster token' on a host of the cluster prints a new one")]
+    #[error("the invitation has been used up: create a new join token")]
     UsedUp,
 }
 
@@ -248,13 +227,13 @@ pub enum ClusterError {
     HostNameTaken { name: String, host: HostId },
     #[error(
         "this machine says that it is host {host} ({id}), which belongs to the cluster already. If its disk is a copy of \
-         that host's, let it join with an empty directory. If it is that host and has lost its store, take it out first, \
-         with 'plasmavmc cluster remove {host} --dead'"
+         that host's, let it join with an empty directory. If it is that host and has lost its store, first remove \
+          it from the cluster as dead"
     )]
     HostIdTaken { host: String, id: HostId },
     #[error(
-        "{address} is the address of host {host}: give this server another one, or, if {host} is gone for good, take it \
-         out with 'plasmavmc cluster remove {host} --dead'"
+        "{address} is the address of host {host}: give this server another one, or, if {host} is gone for good, \
+         remove it from the cluster as dead"
     )]
     HostAddressTaken { address: String, host: String },
     #[error("{reason}")]
@@ -284,8 +263,8 @@ pub enum ClusterError {
     )]
     HostIsNotHere { host: String },
     #[error(
-        "host {host} was lost when the cluster was recovered: see that it runs no VMs, say so with 'plasmavmc cluster \
-         remove {host} --dead', and let it join with an empty directory"
+        "host {host} was lost when the cluster was recovered: see that it runs no VMs, remove it from the cluster \
+         as dead, and let it join with an empty directory"
     )]
     HostUnconfirmed { host: String },
     #[error(
@@ -296,21 +275,16 @@ pub enum ClusterError {
     #[error("the members of the store cannot be changed: {reason}")]
     Membership { reason: String },
     #[error(
-        "every host has to take the new key of the cluster, and some do not: {hosts}. Start them, or take them out with \
-         'plasmavmc cluster remove HOST --dead'; then run 'plasmavmc cluster rotate-ca' again. Until then the old key \
+        "every host has to take the new key of the cluster, and some do not: {hosts}. Start them, or remove them from the cluster as dead; then rotate the CA again. Until then the old key \
          stays valid"
     )]
     KeyNotTaken { hosts: String },
     #[error(
-        "these hosts have the new key of the cluster and do not use it yet: {hosts}. Start them, or take them out with \
-         'plasmavmc cluster remove HOST --dead'; then run 'plasmavmc cluster rotate-ca' again. Until then the old key \
+        "these hosts have the new key of the cluster and do not use it yet: {hosts}. Start them, or remove them from the cluster as dead; then rotate the CA again. Until then the old key \
          is accepted as well"
     )]
     OldKeyInUse { hosts: String },
-    #[error(
-        "the key of the cluster is being replaced: try again in a minute. If this stays so, run 'plasmavmc cluster \
-         rotate-ca' again"
-    )]
+    #[error("the key of the cluster is being replaced: try again in a minute. If this stays so, rotate the CA again")]
     KeyChangeUnderWay,
 }
 
@@ -357,9 +331,7 @@ impl ClusterError {
 fn way_to(role: Role, who: &str) -> String {
     match role {
         Role::Admin => "Ask an admin, or call as root on a host".to_owned(),
-        role => format!(
-            "An admin changes that with 'plasmavmc user remove {who}' and 'plasmavmc user add {who} --role {role}'"
-        ),
+        role => format!("An admin can add {who} again with the role {role}"),
     }
 }
 
@@ -459,7 +431,8 @@ impl ApiError {
             ApiError::NeedsAdmin(_) => (Code::PermissionDenied, "NEEDS_ADMIN"),
             ApiError::NeedsFullView(_) => (Code::PermissionDenied, "NEEDS_FULL_VIEW"),
             ApiError::UserNotFound(_) => (Code::NotFound, "USER_NOT_FOUND"),
-            ApiError::UserNameTaken(_) | ApiError::ImageNameTaken { .. } => (Code::AlreadyExists, "NAME_TAKEN"),
+            ApiError::UserNameTaken(_) => (Code::AlreadyExists, "NAME_TAKEN"),
+            ApiError::ImageNameTaken { .. } => (Code::AlreadyExists, "IMAGE_NAME_TAKEN"),
             ApiError::ImageNotFound(_) => (Code::NotFound, "IMAGE_NOT_FOUND"),
             ApiError::NoOffer { .. } => (Code::NotFound, "IMAGE_UNKNOWN"),
             ApiError::Guest { code, reason, .. } | ApiError::Pull { code, reason, .. } => (*code, reason),
@@ -484,7 +457,7 @@ impl ApiError {
 
     /// Details for programs: ids, and what would have been valid.
     fn facts(&self) -> Vec<(String, String)> {
-        let fact = |key: &str, value: &dyn ToString| (key.to_owned(), value.to_string());
+        let fact = |key: &str, value: &dyn ToString| (key.to_owned(), one_line(&value.to_string(), MESSAGE_BYTES));
         match self {
             ApiError::StaleGeneration { now, .. } => vec![fact("generation", now)],
             ApiError::Kv(KvError::NoLeader { .. }) => vec![fact("remedy", &NO_QUORUM_REMEDY)],
@@ -492,6 +465,7 @@ impl ApiError {
                 .operation
                 .iter()
                 .map(|operation| fact("operation", operation))
+                .chain(rejection.details.iter().map(|(key, value)| fact(key, value)))
                 .collect(),
             ApiError::OperationEnded(operation) => {
                 let vm = operation.vm().map(|vm| fact("vm", &vm));
@@ -499,6 +473,17 @@ impl ApiError {
             }
             ApiError::StillUnderWay { operation, .. }
             | ApiError::Environment(EnvironmentError::UnderWay { operation, .. }) => vec![fact("operation", operation)],
+            ApiError::NoConsole { vm, .. } | ApiError::NoConnection { vm, .. } | ApiError::NoTelemetry { vm, .. } => {
+                vec![fact("vm", vm)]
+            }
+            ApiError::NoOffer { name, .. } => vec![fact("image", name)],
+            ApiError::PoolElsewhere { host, .. }
+            | ApiError::Cluster(
+                ClusterError::HostIdTaken { host, .. }
+                | ClusterError::HostAddressTaken { host, .. }
+                | ClusterError::HostUnconfirmed { host }
+                | ClusterError::HostSilent { host },
+            ) => vec![fact("host", host)],
             ApiError::RevisionAhead { current, .. } => vec![fact("revision", current)],
             _ => Vec::new(),
         }
@@ -526,7 +511,7 @@ fn code_of(number: u32) -> Code {
 pub enum BrowserError {
     #[error("your login has ended: log in again")]
     Ended,
-    #[error("this link was used already, or has expired: 'plasmavmc login --web' prints a new one")]
+    #[error("this link was used already, or has expired: create a new link")]
     LinkRefused,
     #[error("the name or the password is wrong")]
     WrongPassword,

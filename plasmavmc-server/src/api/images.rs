@@ -324,7 +324,7 @@ fn refuse_url(role: Role, url: &str) -> Result<(), ApiError> {
         true => Err(ApiError::Field {
             field: "url".to_owned(),
             problem: "contains a login, which everybody would see who lists images: download the file yourself, and \
-                      send it with 'plasmavmc image import FILE'"
+                      import it"
                 .to_owned(),
         }),
         false => Ok(()),

@@ -252,7 +252,7 @@ fn refuse_unknown_hosts(view: &ClusterView, network: &Network, before: Option<&N
         None => Ok(()),
         Some(host) => Err(ApiError::Field {
             field: format!("bridges.{host}"),
-            problem: "names no host of the cluster: 'plasmavmc host list' shows them".to_owned(),
+            problem: "names no host of the cluster".to_owned(),
         }),
     }
 }

@@ -113,7 +113,7 @@ fn shown(known: &impl Message) -> Telemetry {
 }
 
 fn silent(vm: &str) -> ApiError {
-    let why = format!("plasmavmc-agent does not run in it yet; 'plasmavmc guest ensure {vm}' installs it");
+    let why = format!("plasmavmc-agent does not run in it yet; repairing the guest of {vm} installs it");
     no_telemetry(vm, &why)
 }
 

@@ -262,10 +262,9 @@ fn check_free(view: &ClusterView, request: &DeleteVolumeRequest) -> Result<(), A
     let found = named(&request.pool, &request.name).or_else(|| disk_named(view, &request.pool, &request.name));
     let (volume, created_for) = found.ok_or_else(|| not_found(request, Vec::new()))?;
     let why = match owner_of(view, &volume, created_for) {
-        Owner::Disk { vm, disk } => format!(
-            "it is disk {disk} of VM {vm}. 'plasmavmc vm update {vm} --remove {disk}' removes it from the VM, and \
-             'plasmavmc vm delete {vm}' deletes it with the VM"
-        ),
+        Owner::Disk { vm, disk } => {
+            format!("it is disk {disk} of VM {vm}. Remove the disk from the VM, or delete the VM")
+        }
         Owner::UefiVars(vm) => {
             format!("it holds the UEFI variables of VM {vm}, which needs them to boot. It is deleted with the VM")
         }

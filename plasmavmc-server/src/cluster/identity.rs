@@ -25,8 +25,8 @@ pub enum IdentityError {
     #[error("the name of this machine cannot be that of a host: give one with --name")]
     Name(#[source] Invalid),
     #[error(
-        "this host belongs to its cluster as one that runs VMs, so it cannot be a witness: take it out with 'plasmavmc \
-         cluster remove', and let the witness join with an empty directory"
+        "this host belongs to its cluster as one that runs VMs, so it cannot be a witness: remove it from the \
+         cluster, and let the witness join with an empty directory"
     )]
     NoWitness,
 }

@@ -192,8 +192,8 @@ pub async fn warning(place: &Member) -> Option<String> {
         hosts => format!(" ({} without the new one)", hosts.join(", ")),
     };
     Some(format!(
-        "the key of the cluster is being replaced, and the old one is still accepted{behind}: if this stays so, run \
-         'plasmavmc cluster rotate-ca' again"
+        "the key of the cluster is being replaced, and the old one is still accepted{behind}: if this stays so, \
+         rotate the CA again"
     ))
 }
 

@@ -101,9 +101,7 @@ impl Calls for ClusterService {
         let is_encrypted = remote.is_some_and(|remote| remote.is_encrypted);
         // The answer has the key of the cluster.
         if !is_encrypted {
-            return Err(Status::permission_denied(
-                "hosts join over TLS: use 'plasmavmc cluster join'",
-            ));
+            return Err(Status::permission_denied("hosts join over TLS only"));
         }
         Ok(Response::new(admit::admit(&*self.place()?, request.get_ref()).await?))
     }

@@ -41,7 +41,7 @@ impl Provisioner {
             None if is_there => return Ok(()),
             None => (
                 from.to_string(),
-                "this host does not have it. It may lie on another host (--host), or another VM has taken it over",
+                "this host does not have it. It may lie on another host, or another VM has taken it over",
             ),
         };
         Err(StartError::NotKept { volume, from, why })

@@ -13,7 +13,7 @@ pub enum BackupError {
     NoRepository(String),
     #[error("the key does not open the repository")]
     WrongKey,
-    #[error("the repository has no backup {0}: 'plasmavmc backup list' shows those it has")]
+    #[error("the repository has no backup {0}")]
     NoBackup(String),
     #[error("the target has not answered for {0} s")]
     Hangs(u64),

@@ -4,6 +4,7 @@
 //! breaks it. A rule never repairs anything.
 
 mod circles;
+mod commands;
 mod layers;
 mod leftovers;
 mod purity;
@@ -68,6 +69,7 @@ fn check(checkout: &Checkout) -> Result<Vec<Breach>> {
     breaches.extend(circles::check(&sources)?);
     for source in &sources {
         breaches.extend(leftovers::check(source));
+        breaches.extend(commands::check(source));
         breaches.extend(sizes::check(source)?);
         if purity::applies_to(&source.path) {
             breaches.extend(purity::check(source)?);

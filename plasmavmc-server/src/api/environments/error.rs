@@ -5,12 +5,9 @@ use tonic::Code;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EnvironmentError {
-    #[error("there is no environment {0}: 'plasmavmc environment list' shows those there are")]
+    #[error("there is no environment {0}")]
     NotFound(String),
-    #[error(
-        "environment {environment} is being applied: 'plasmavmc op wait {operation}' waits for the end of that, and \
-         'plasmavmc op cancel {operation}' gives it up"
-    )]
+    #[error("environment {environment} is being applied by operation {operation}: wait for it, or cancel it")]
     UnderWay {
         environment: String,
         operation: OperationId,

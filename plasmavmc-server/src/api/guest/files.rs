@@ -45,7 +45,7 @@ fn check_size(path: &str, bytes: u64) -> Result<(), ApiError> {
         true => Ok(()),
         false => Err(unusable(format!(
             "{path} has more than {} GiB, which is too much for the guest agent: copy it through the network, for \
-             example with 'plasmavmc vm ssh'",
+             example with SSH",
             MOST_BYTES >> 30
         ))),
     }

@@ -40,6 +40,7 @@ fn refused(code: Code, reason: &'static str, message: String) -> ApiError {
         reason,
         message,
         operation: None,
+        details: Vec::new(),
     })
 }
 

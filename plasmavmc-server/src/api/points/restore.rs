@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plasmavmc_core::code::Code;
-use plasmavmc_core::lifecycle::refuse_protected;
+use plasmavmc_core::lifecycle::{refusal, refuse_protected};
 use plasmavmc_core::points::{self, AtHome};
 use plasmavmc_core::restored::{self, Predecessor, Purpose};
 use plasmavmc_core::view::ClusterView;
@@ -218,27 +218,31 @@ fn check_replaceable(
     let name = &old.spec().name;
     if backend.find_vm(view, &request.replaces).ok() != Some(old.id()) {
         let message = format!(
-            "the backup is of the VM that is now called {name}. To get it beside that VM, give it a name with --as NAME. To \
-             replace the disks of that VM: 'plasmavmc backup restore {name}'"
+            "the backup is of the VM that is now called {name}. Restore it under a new name, or name that VM to \
+             replace its disks"
         );
-        return Err(refused(Code::FailedPrecondition, "VM_EXISTS", message));
+        return Err(refusal(Code::FailedPrecondition, "VM_EXISTS", message)
+            .with("vm", name)
+            .into());
     }
     let (host, is_online) = host_of(view, old.id());
     let (reason, message) = match (is_online, request.host_is_dead) {
         (true, true) => (
             "HOST_ALIVE",
-            format!("host {host}, which has VM {name}, is online: leave out --host-is-dead"),
+            format!("host {host}, which has VM {name}, is online: restore the VM without declaring its host dead"),
         ),
         (false, false) => (
-            "HOST_AWAY",
+            "RESTORE_HOST_OFFLINE",
             format!(
                 "host {host}, which has VM {name}, is offline. If it is only cut off, the VM still runs there. Make sure that \
-                 it is off, and restore the VM on another host: 'plasmavmc backup restore {name} --host-is-dead --start'"
+                 it is off, and restore the VM on another host, declaring this one dead"
             ),
         ),
         _ => return Ok(()),
     };
-    Err(refused(Code::FailedPrecondition, reason, message))
+    Err(refusal(Code::FailedPrecondition, reason, message)
+        .with("vm", name)
+        .into())
 }
 
 /// The name of the host of a VM, and whether it is online.
@@ -348,7 +352,7 @@ pub async fn replace_disks(
         .map_err(|stopped| ApiError::Internal(stopped.to_string()))??;
     let name = job.backend().cache.read(|view| view.vm_name(vm));
     Ok(format!(
-        "{started}; for a day, 'plasmavmc vm snapshot revert {name} {}' brings back the disks that it had",
+        "{started}; for a day, reverting {name} to the snapshot {} brings back the disks that it had",
         ReplacedDisks::NAME
     ))
 }
@@ -459,7 +463,7 @@ pub fn last_backup(view: &ClusterView, vm: VmId, target: &ShortName) -> Result<L
     let mut states: BTreeMap<ShortName, BackupState> = points::of(view, vm).backups;
     states.remove(target).and_then(|state| state.last).ok_or_else(|| {
         let vm = view.vm_name(vm);
-        let message = format!("VM {vm} has no backup in {target} yet: 'plasmavmc backup create {vm}'");
+        let message = format!("VM {vm} has no backup in {target} yet: create one first");
         refused(Code::FailedPrecondition, "BACKUP_NOT_FOUND", message)
     })
 }

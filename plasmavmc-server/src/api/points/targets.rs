@@ -35,9 +35,7 @@ pub fn find(view: &ClusterView, text: &str) -> Result<(ShortName, BackupTarget),
     let names: Vec<&str> = view.backup_targets.keys().map(ShortName::as_str).collect();
     let message = match (meant.next(), meant.next()) {
         (Some((name, target)), None) => return Ok((name.clone(), target.value.clone())),
-        (None, _) if names.is_empty() => {
-            "there is no backup target yet: 'plasmavmc backup target add --help'".to_owned()
-        }
+        (None, _) if names.is_empty() => "there is no backup target yet: add one first".to_owned(),
         (None, _) => format!("there is no backup target {text}, only {}", names.join(", ")),
         (Some(_), Some(_)) => format!("there are several backup targets: name one of {}", names.join(", ")),
     };
@@ -171,9 +169,9 @@ pub fn remove(view: &ClusterView, name: &str) -> Result<Transaction, ApiError> {
     let (name, _) = find(view, name_in("name", name)?.as_str())?;
     let mut plans = view.backup_plans.iter();
     let why = match plans.find(|(_, plan)| plan.value.target == name) {
-        Some((plan, _)) => format!("plan {plan} writes to target {name}: 'plasmavmc backup plan delete {plan}'"),
+        Some((plan, _)) => format!("plan {plan} writes to target {name}: delete the plan first"),
         None if backups::is_in_use(view, &name) => {
-            format!("target {name} is in use: 'plasmavmc op list' shows by what")
+            format!("target {name} is in use by an operation: wait for its end")
         }
         None => return Ok(delete(view, Key::BackupTarget(name))),
     };
@@ -270,7 +268,7 @@ fn find_vms(view: &ClusterView, names: &[String], checks: &mut Checks) -> BTreeM
 
 pub fn delete_plan(view: &ClusterView, name: &str) -> Result<Transaction, ApiError> {
     let name = name_in("name", name)?;
-    let message = format!("there is no backup plan {name}: 'plasmavmc backup plan list' shows those there are");
+    let message = format!("there is no backup plan {name}");
     match view.backup_plans.contains_key(&name) {
         true => Ok(delete(view, Key::BackupPlan(name))),
         false => Err(refused(Code::NotFound, "PLAN_NOT_FOUND", message)),

@@ -182,5 +182,6 @@ fn refuse_last_stop(view: &ClusterView, vm: VmId, name: &VmName) -> Result<(), R
         reason: "VM_COULD_NOT_START",
         message,
         operation: None,
+        details: Vec::new(),
     })
 }

@@ -108,8 +108,7 @@ fn alike<'a>(
             if is_made(known, made) {
                 let (vm, disk) = (&spec.name, &known.name);
                 return Err(refuse(format!(
-                    "is {disk}, which only VM {vm} has, and read-only disks are not copied: make it writable first, \
-                     with plasmavmc vm update {vm} --set 'disks[{disk}].read_only=false'"
+                    "is {disk}, which only VM {vm} has, and read-only disks are not copied: make it writable first"
                 )));
             }
             continue;

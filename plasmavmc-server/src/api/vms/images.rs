@@ -69,7 +69,7 @@ fn take_isos(view: &ClusterView, spec: &mut api::VmSpec) -> Vec<(String, String)
                 continue;
             }
             Some(image) => format!(
-                "names image '{0}', which is a disk and no ISO image: use it with --image {0}",
+                "names image '{0}', which is a disk and no ISO image: make a disk from it instead",
                 image.name
             ),
             None => unknown(view, &drive.iso, true),
@@ -92,7 +92,7 @@ pub fn file_of(image: &Image, pool: String) -> api::DiskLocation {
 fn take(disk: &mut api::Disk, image: &Image) -> Result<(), (&'static str, String)> {
     if image.iso {
         let problem = format!(
-            "names image '{0}', which is an ISO image and no disk: put it into a CD-ROM drive with --iso {0}",
+            "names image '{0}', which is an ISO image and no disk: put it into a CD-ROM drive instead",
             image.name
         );
         return Err(("image", problem));
@@ -137,11 +137,11 @@ fn unknown(view: &ClusterView, name: &str, is_iso: bool) -> String {
         (false, None) => format!("there are: {}", known.join(", ")),
         (false, Some(_)) => format!("there are: {}, and more", known.join(", ")),
     };
-    let (kind, command) = match is_iso {
-        true => ("ISO image", "image import"),
-        false => ("image", "image pull"),
+    let (kind, verb) = match is_iso {
+        true => ("ISO image", "Import"),
+        false => ("image", "Pull"),
     };
-    format!("names {kind} '{name}', which the cluster does not have; {known}. 'plasmavmc {command}' gets one")
+    format!("names {kind} '{name}', which the cluster does not have; {known}. {verb} it first")
 }
 
 /// Gives a new VM with an image or an ISO the vCPUs and the memory that its request leaves open.

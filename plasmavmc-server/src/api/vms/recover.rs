@@ -37,6 +37,7 @@ fn refused(reason: &'static str, message: String) -> Rejection {
         reason,
         message,
         operation: None,
+        details: Vec::new(),
     }
 }
 
@@ -87,7 +88,7 @@ fn decide(
         };
         let message = format!(
             "the replica on {from} is of {since}: everything that VM {name} has written since then would be lost. If \
-             you want that, {first}add --accept-loss"
+             you want that, {first}accept the loss"
         );
         return Err(refused("LOSS_NOT_ACCEPTED", message));
     }

@@ -324,6 +324,7 @@ fn refuse_stale(record: &VmRecord, asked: u64) -> Result<(), ApiError> {
             reason: "VM_DELETED",
             message: format!("VM {} is being deleted, which cannot be undone", record.spec().name),
             operation: None,
+            details: Vec::new(),
         }));
     }
     let now = record.generation().get();

@@ -50,13 +50,13 @@ pub enum DisksError {
     Rejected(Rejection),
     #[error("the VM starts, stops or moves right now: try again in a moment")]
     Unsteady,
-    #[error("host {here} does not have this snapshot of disk {disk}: 'plasmavmc vm snapshot list' shows who has it")]
+    #[error("host {here} does not have this snapshot of disk {disk}: the list of snapshots shows which hosts have it")]
     NoLayer { here: String, disk: String },
     #[error("the disks before the last restore or revert are on host {0}: migrate the VM there, and try again")]
     ReplacedElsewhere(String),
     #[error("pool {0} {1}")]
     NoRoom(PoolName, String),
-    #[error("{} exists: delete it with 'plasmavmc volume delete', or choose another name for the VM", .0.display())]
+    #[error("{} exists: delete that volume, or choose another name for the VM", .0.display())]
     Exists(PathBuf),
     #[error("there is no disk {0}")]
     NoDisk(String),

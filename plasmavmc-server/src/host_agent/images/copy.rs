@@ -20,8 +20,7 @@ use tonic::{Status, Streaming};
 
 use super::Images;
 use crate::chain::chain;
-use crate::task;
-use crate::{failpoint, peers};
+use crate::{failpoint, peers, task};
 
 /// A copy over a fast network may be done before anybody has to wait.
 const SOON: Duration = Duration::from_secs(2);
@@ -44,8 +43,8 @@ pub enum CopyError {
         progress: Progress,
     },
     #[error(
-        "image {image} is made from a disk of this VM, which starts after that: {}. 'plasmavmc op cancel {job}' gives \
-         up the image",
+        "image {image} is made from a disk of this VM, which starts after that: {}. Cancel operation {job} to start \
+         it now",
         percent(*.progress)
     )]
     Read {

@@ -123,13 +123,13 @@ impl Source {
 
 #[derive(Debug, thiserror::Error)]
 pub enum PullError {
-    #[error("there is no pool {0}, or its host cannot be reached: 'plasmavmc pool list' shows those there are")]
+    #[error("there is no pool {0}, or its host cannot be reached")]
     NoPool(PoolName),
     #[error(transparent)]
     Pool(#[from] PoolError),
     #[error("image {0} is being pulled or created right now: wait for the end of that, or cancel it")]
     UnderWay(ImageName),
-    #[error("there is another image {0} already: choose another name, or replace it with --replace")]
+    #[error("there is another image {0} already: choose another name, or replace the image")]
     Taken(ImageName),
     #[error("{0}: try again when it answers, or name another pool")]
     Silent(#[from] Silence),
@@ -159,7 +159,7 @@ impl PullError {
             Self::Fetch(_) => (Code::Unavailable, "NOT_DOWNLOADED"),
             Self::Import(_) => (Code::FailedPrecondition, "IMAGE_REFUSED"),
             Self::Disk(_) => (Code::FailedPrecondition, "DISK_NOT_READ"),
-            Self::Taken(_) => (Code::FailedPrecondition, "NAME_TAKEN"),
+            Self::Taken(_) => (Code::FailedPrecondition, "IMAGE_NAME_TAKEN"),
             _ => (Code::Aborted, "NOT_PULLED"),
         };
         code.error(reason, chain(self))

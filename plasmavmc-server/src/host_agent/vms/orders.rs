@@ -222,9 +222,8 @@ fn silence(action: Action, hands: &Hands) -> String {
         format!(" (when it last did: {})", trouble.problem)
     });
     format!(
-        "{action} needs the guest agent, which does not answer{before}: {}. 'plasmavmc guest ensure {vm}' says what to \
-         do. If the guest hangs, 'plasmavmc vm reset {vm}' restarts it. Or use --force; for a guest without an agent, \
-         use 'plasmavmc vm update {vm} --set agent=none'",
+        "{action} needs the guest agent, which does not answer{before}: {}. Repair the guest, reset VM {vm} if it \
+         hangs, or use force. For a guest without an agent, set the agent policy to none",
         why_silent(&hands.machine).problem
     )
 }

@@ -27,7 +27,7 @@ fn a_backup_reads_what_has_changed_and_brings_back_everything() {
         r#"
         refuses 'no backup target yet' plasmavmc backup create web
         plasmavmc backup target add nas $LAB/nas >key
-        says 'target confirm nas' plasmavmc cluster status
+        says 'confirm the key' plasmavmc cluster status
         refuses 'does not open' plasmavmc backup target confirm nas <<<wrong
         plasmavmc backup target confirm nas <key; [[ $(plasmavmc cluster status) != *confirm* ]]
 

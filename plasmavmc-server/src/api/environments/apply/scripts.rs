@@ -125,7 +125,7 @@ impl Run {
         loop {
             let (name, is_off, since_ms) = self.backend.cache.read(|view| running_since(view, script));
             if is_off {
-                let remedy = format!("start it with 'plasmavmc vm start {name}', and apply this again");
+                let remedy = format!("start VM {name}, and apply this again");
                 return Err(refused("VM_NOT_RUNNING", format!("VM {name} is off: {remedy}")));
             }
             let left = since_ms.map_or(AGENT_WITHIN, |since_ms| {

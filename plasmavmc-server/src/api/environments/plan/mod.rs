@@ -416,8 +416,8 @@ impl Planning<'_> {
             return Err(ApiError::Field {
                 field: "name".to_owned(),
                 problem: format!(
-                    "is {name}, and this network exists with other settings, of which only the bridges can change: \
-                     'plasmavmc network list' shows them. Declare it as it is, or choose another name"
+                    "is {name}, and this network exists with other settings, of which only the bridges can change. \
+                     Declare it as it is, or choose another name"
                 ),
             });
         };

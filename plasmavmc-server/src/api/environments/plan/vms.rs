@@ -208,7 +208,7 @@ impl Planning<'_> {
                 let name = self.draft.vm_name(owner);
                 let problem = format!(
                     "is {port}, which VM {name} has until it is deleted, and that happens last. Take the port from it \
-                     first: plasmavmc vm update {name} --unexpose {port}"
+                     first"
                 );
                 self.checks
                     .refuse(format!("{}.exposed_ports[{at}].port", vm.field), problem);
@@ -416,8 +416,8 @@ impl Planning<'_> {
         if is_changed && !self.has_created(vm.id) {
             self.refuse_takeover(old, &update.spec)?;
             self.notes.push(format!(
-                "VM {0} was not created by this environment. It loses what the files leave out: 'plasmavmc export vm \
-                 {0}' prints all that it has",
+                "VM {0} was not created by this environment. It loses what the files leave out: export the VM to \
+                 see all that it has",
                 vm.name
             ));
         }
