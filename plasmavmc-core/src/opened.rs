@@ -76,7 +76,7 @@ pub fn opened_in_place(spec: &VmSpec, is_replicated: bool) -> impl Iterator<Item
     let disk = |name: &str| spec.written_disks().find(|disk| disk.name.as_str() == name);
     let is_copied = move |opened: &Opened<'_>| match opened.what {
         What::Disk(name) => disk(name).is_some(),
-        What::Base(name) => disk(name).is_some_and(|disk| disk.image.is_some()),
+        What::Base(name) => disk(name).is_some_and(|disk| disk.has_cluster_image()),
         What::Cdrom(name) => {
             let mut drives = spec.cdroms.iter();
             drives.any(|drive| drive.name.as_str() == name && drive.iso.is_some())

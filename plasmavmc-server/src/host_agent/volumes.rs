@@ -64,7 +64,7 @@ impl Provisioner {
 
     /// Sees that the images of the cluster that the VM names are on this host.
     pub(super) async fn provide_images(&self, spec: &VmSpec) -> Result<(), StartError> {
-        for disk in spec.disks.iter().filter(|disk| disk.image.is_some()) {
+        for disk in spec.disks.iter().filter(|disk| disk.has_cluster_image()) {
             if let Some(DiskLocation::Volume { pool, volume }) = disk.backing.first().map(|image| &image.location) {
                 self.images.provide(pool, volume).await?;
             }

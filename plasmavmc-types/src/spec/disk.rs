@@ -7,6 +7,7 @@ use std::path::{Component, Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::DiskSerial;
+use crate::image::ImageDigest;
 use crate::invalid::Checks;
 use crate::{ImageName, PoolName, ShortName, VmId};
 
@@ -232,6 +233,13 @@ impl Disk {
         });
         check_bandwidth(field, self.bandwidth_mb, checks);
         self.check_backing(&format!("{field}.backing"), checks);
+    }
+
+    /// Whether its backing file is an image of the cluster, which any host can fetch. That of a clone may have no name.
+    pub fn has_cluster_image(&self) -> bool {
+        let base = self.backing.first().map(|image| &image.location);
+        self.image.is_some()
+            || matches!(base, Some(DiskLocation::Volume { volume, .. }) if volume.as_str().starts_with(ImageDigest::VOLUME_PREFIX))
     }
 
     fn check_backing(&self, field: &str, checks: &mut Checks) {
