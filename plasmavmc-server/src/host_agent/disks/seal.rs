@@ -9,6 +9,7 @@ use futures::future::{join_all, try_join_all};
 use plasmavmc_core::copies::Known;
 use plasmavmc_core::points::{self, AtHome};
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::visible::is_off;
 use plasmavmc_kvm::argv::Layer;
 use plasmavmc_kvm::image::size_for_people;
 use plasmavmc_kvm::layers::{Chain, on_disk, seal_closed, switch};
@@ -18,13 +19,14 @@ use plasmavmc_proto::node::SealReplicaRequest;
 use plasmavmc_storage::content::Reader;
 use plasmavmc_storage::replica;
 use plasmavmc_types::{Address, Consistency, CopiesEpoch, Disk, HostId, OperationId, VmId, VmSpec};
+use tokio::time::timeout;
 
 use super::{Disks, DisksError, Place, own_disks, spec_of, tag_of};
 use crate::clock::wall_ms;
 use crate::host_agent::copies::notes_of;
-use crate::peers;
-use crate::task;
+use crate::{peers, task};
 
+const ADOPTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// The guest stands still for this long at most, waiting for a replica.
 const REPLICA_WITHIN: Duration = Duration::from_secs(3);
 
@@ -55,6 +57,12 @@ type Replicas = Vec<(HostId, CopiesEpoch, Address)>;
 impl Disks {
     /// The job has to be open: only that keeps its layers.
     pub async fn seal(&self, vm: VmId, job: OperationId, with_replicas: bool) -> Result<Sealed, DisksError> {
+        // A server that has just started may not have adopted the QEMU yet. If it does not in time, the seal says so.
+        let is_adopted = |view: &ClusterView| {
+            let runs = points::is_steady(view, vm) && view.vms.get(&vm).is_some_and(|vm| !is_off(vm));
+            (!runs || self.machines.machine(vm).is_ok()).then_some(())
+        };
+        let _ = timeout(ADOPTION_TIMEOUT, self.store.wait_for(is_adopted)).await;
         let disks = self.clone();
         // It goes on if the caller gives up.
         let seals = task::spawn(async move { disks.seal_in_turn(vm, job, with_replicas).await });

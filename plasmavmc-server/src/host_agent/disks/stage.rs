@@ -19,7 +19,7 @@ use plasmavmc_kvm::image::layers::{self, NEXT};
 use plasmavmc_kvm::image::size_for_people;
 use plasmavmc_kvm::layers::on_disk;
 use plasmavmc_storage::content::Writer;
-use plasmavmc_types::{Disk, OperationId, PoolName, ReplacedDisks, Snapshot, VmId, VmSpec, Volume};
+use plasmavmc_types::{Disk, OperationId, PoolName, ReplacedDisks, Snapshot, Task, VmId, VmSpec, Volume};
 
 use super::replaced::{self, REPLACED};
 use super::{Disks, DisksError, Place, own_disks, spec_of, tag_of};
@@ -297,12 +297,11 @@ impl Disks {
     }
 }
 
-fn needed_tags(view: &ClusterView) -> BTreeSet<String> {
+pub(super) fn needed_tags(view: &ClusterView) -> BTreeSet<String> {
     let open = view
-        .operations
-        .values()
-        .filter(|job| !job.value.is_ended())
-        .map(|job| job.value.id);
+        .unfinished_operations()
+        .filter(|it| matches!(it.task, Task::Disks { .. }))
+        .map(|it| it.id);
     let committed = view.vms.values().filter_map(|vm| vm.points.as_ref()?.value.replacing);
     open.chain(committed)
         .chain(kept_replacements(view))
@@ -311,7 +310,7 @@ fn needed_tags(view: &ClusterView) -> BTreeSet<String> {
 }
 
 /// The jobs whose replaced files are kept.
-pub(super) fn kept_replacements(view: &ClusterView) -> BTreeSet<OperationId> {
+fn kept_replacements(view: &ClusterView) -> BTreeSet<OperationId> {
     let kept = view
         .vms
         .values()

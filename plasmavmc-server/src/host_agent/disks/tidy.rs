@@ -20,7 +20,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use uuid::Uuid;
 
 use super::seal::seal_one;
-use super::stage::kept_replacements;
+use super::stage::needed_tags;
 use super::{Disks, DisksError, Place, own_disks, spec_of, tag_of};
 use crate::chain::chain;
 use crate::host_agent::turns::Turn;
@@ -70,8 +70,11 @@ impl Disks {
             {
                 tasks.spawn(task::boxed(self.clone().finish(vm)));
             }
-            let kept = self.cache().read(kept_replacements);
-            if (swept.is_none_or(|at| at.elapsed() > SWEEP_EVERY) || kept != kept_at_sweep) && busy.insert(None) {
+            let kept = self.cache().read(needed_tags);
+            kept_at_sweep.extend(kept.iter().cloned());
+            if (swept.is_none_or(|at| at.elapsed() > SWEEP_EVERY) || !kept.is_superset(&kept_at_sweep))
+                && busy.insert(None)
+            {
                 kept_at_sweep = kept;
                 let disks = self.clone();
                 swept = Some(Instant::now());
