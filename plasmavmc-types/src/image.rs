@@ -44,12 +44,19 @@ impl ImageName {
 
     /// The name of the temporary image that this item of a clone makes.
     pub fn of_copy(item: OperationId) -> Self {
-        Self::new(format!("{}{}", Self::COPY, item.as_uuid().simple())).expect("hexadecimal digits are valid in a name")
+        Self::new(format!("{}op-{}", Self::COPY, item.as_uuid().simple()))
+            .expect("hexadecimal digits are valid in a name")
     }
 
     /// The inverse of [`Self::of_copy`].
     pub fn copied_by(&self) -> Option<OperationId> {
-        let item = OperationId::from_uuid(self.as_str().strip_prefix(Self::COPY)?.parse().ok()?);
+        let item = OperationId::from_uuid(
+            self.as_str()
+                .strip_prefix(Self::COPY)?
+                .strip_prefix("op-")?
+                .parse()
+                .ok()?,
+        );
         (Self::of_copy(item) == *self).then_some(item)
     }
 

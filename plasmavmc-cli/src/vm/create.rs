@@ -72,7 +72,14 @@ async fn defaults(context: &Context) -> Result<VmDefaults, Failure> {
     let answer = context
         .client
         .ask("look up the defaults of a new VM", GetVmDefaultsRequest {})
-        .await?;
+        .await;
+    let answer = match answer {
+        // A server that has not been upgraded yet.
+        Err(Failure::Answered { answer, .. }) if answer.code == tonic::Code::Unimplemented => {
+            return Ok(VmDefaults::default());
+        }
+        answer => answer?,
+    };
     Ok(VmDefaults {
         vcpus: answer.vcpus,
         memory_mb: answer.memory_mb,

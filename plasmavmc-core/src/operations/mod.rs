@@ -95,6 +95,7 @@ pub fn admit(
             // It changes nothing, but of two operations that begin at the same time only one is admitted.
             (home.edit(|_| ()), home.host)
         }
+        Task::Workflow(new) => (workflow::serialize(view, new), host),
         _ => (Transaction::new(), host),
     };
     let runner = view.open_epoch(host).map(|epoch| (host, epoch));

@@ -74,7 +74,10 @@ pub fn power(mut items: Builder<'_>, view: &ClusterView, mut vms: Vec<Ranked<'_>
     for (_, record) in &vms {
         let (vm, name) = (record.id(), &record.spec().name);
         let item = items.then(name, WorkAction::Lifecycle { vm, kind, timeout_s });
-        if kind != OperationKind::Start && vms.len() > 1 && visible::is_off(&view.vms[&vm]) {
+        if kind != OperationKind::Start
+            && (vms.len() > 1 || options.probes.is_empty())
+            && visible::is_off(&view.vms[&vm])
+        {
             end_item(item, &Ok("skipped: already stopped".to_owned()));
             continue;
         }
@@ -93,9 +96,15 @@ pub fn power(mut items: Builder<'_>, view: &ClusterView, mut vms: Vec<Ranked<'_>
 }
 
 /// Stops a VM, moves it, and starts it again: on its old host, if the move fails.
-pub fn cold_migration(mut items: Builder<'_>, view: &ClusterView, vm: VmId, to: Option<HostId>) -> Workflow {
+pub fn cold_migration(
+    mut items: Builder<'_>,
+    view: &ClusterView,
+    vm: VmId,
+    to: Option<HostId>,
+    timeout_s: u32,
+) -> Workflow {
     let name = view.vm_name(vm);
-    let lifecycle = |kind| WorkAction::Lifecycle { vm, kind, timeout_s: 0 };
+    let lifecycle = |kind| WorkAction::Lifecycle { vm, kind, timeout_s };
     items.then(&name, lifecycle(OperationKind::Stop { force: false }));
     items.then(&name, WorkAction::Migrate { vm, to, is_cold: true });
     items.then(&name, lifecycle(OperationKind::Start)).is_cleanup = true;

@@ -87,7 +87,7 @@ fn items_run_in_the_order_of_dependencies_and_only_cleanups_follow_a_failure() {
             )
         })
     };
-    let cold = || planned(|items, view| plans::cold_migration(items, view, vm_id(1), None));
+    let cold = || planned(|items, view| plans::cold_migration(items, view, vm_id(1), None, 0));
     for (operation, trouble, cancels, expected) in [
         (
             power(OperationKind::Start),
@@ -209,4 +209,44 @@ fn a_guest_is_patched_by_one_workflow_at_a_time_and_for_no_user_who_is_gone() {
         .is_ok()
     };
     assert!(may("root on h1") && !may("bob"));
+}
+
+#[test]
+fn of_two_patches_that_are_admitted_at_once_one_is_decided_again() {
+    let mut view = shop().view;
+    view.set(|_| ());
+    let [first, second] =
+        [1, 2].map(|id| admit(&view, operation_id(id), patch(None).task, host_id(id), NOW_MS).unwrap());
+    assert!(first.apply_to(&mut view, 1000) && !second.holds_in(&view));
+}
+
+#[test]
+fn a_patch_keeps_its_reboot_on_record_and_cancels_it_at_its_own_end() {
+    let cluster = || shop().with_job(1, 1, |it| it.task = patch(None).task);
+    let reboot = Key::Operation(operation_id(100));
+    let old = cluster().with_operation_of(100, 2, OperationKind::Reboot, |it| {
+        it.state = OperationState::Done;
+        it.updated_at_ms = 0;
+    });
+    assert!(
+        crate::plan::plan(&old.view, &old.heard, NOW_MS)
+            .iter()
+            .all(|action| !action.change.deletes.contains(&reboot))
+    );
+    let mut view = cluster().with_operation(100, 2, OperationKind::Reboot).view;
+    assert!(finish(&view, &view.operations[&operation_id(1)], &Err(cancelled()), NOW_MS).apply_to(&mut view, 1000));
+    assert!(view.operations[&operation_id(100)].value.cancel_requested);
+}
+
+#[test]
+fn a_cold_migration_does_not_undo_the_stop_of_somebody_else() {
+    let cold = planned(|items, view| plans::cold_migration(items, view, vm_id(1), None, 0));
+    for (stop, expected) in [(100, false), (7, true)] {
+        let view = shop()
+            .with_operation_of(stop, 1, OperationKind::Stop { force: true }, |it| {
+                it.state = OperationState::Done
+            })
+            .view;
+        assert_eq!(workflow::is_stopped_by_others(&view, &cold, vm_id(1)), expected);
+    }
 }

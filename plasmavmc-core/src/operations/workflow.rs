@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use plasmavmc_types::{
-    ImageName, Operation, OperationError, OperationId, OperationState, Requester, Role, Task, UserName, VmId,
-    WorkAction, WorkItem, Workflow, WorkflowKind,
+    ImageName, Operation, OperationError, OperationId, OperationKind, OperationState, Requester, Role, Task, UserName,
+    VmId, WorkAction, WorkItem, Workflow, WorkflowKind,
 };
 
 use super::{Outcome, cancel, cancelled, interruption, state_after};
@@ -139,7 +139,18 @@ pub fn next(operation: &Operation, now_ms: u64) -> Next {
                 .cloned()
                 .collect(),
         ),
-        None => Next::End(Err(halt.unwrap_or_else(cancelled))),
+        None => {
+            let mut error = halt.unwrap_or_else(cancelled);
+            if let Some(cleanup) = items
+                .iter()
+                .filter(|item| item.is_cleanup)
+                .find_map(failure)
+                .filter(|cleanup| *cleanup != error)
+            {
+                error.message = format!("{error}; the cleanup also {cleanup}");
+            }
+            Next::End(Err(error))
+        }
     }
 }
 
@@ -199,6 +210,45 @@ pub fn rights(view: &ClusterView, requester: Option<&Requester>, now_ms: u64) ->
     }
 }
 
+/// Whether a cleanup is repeated after this error: its VM is still busy with the step that has failed.
+pub fn delays_cleanup(error: &OperationError) -> bool {
+    matches!(error.reason.as_str(), "VM_STOPPING" | "OPERATION_IN_PROGRESS")
+}
+
+/// Whether somebody else has stopped a VM since the workflow began. Its cleanup then leaves the VM off.
+pub fn is_stopped_by_others(view: &ClusterView, operation: &Operation, vm: VmId) -> bool {
+    let is_own = |id| {
+        operation
+            .workflow()
+            .is_some_and(|workflow| workflow.items.iter().any(|item| item.id == id))
+    };
+    view.operations.values().map(|stored| &stored.value).any(|other| {
+        matches!(other.lifecycle(), Some((of, OperationKind::Stop { .. })) if of == vm)
+            && other.state == OperationState::Done
+            && other.created_at_ms >= operation.created_at_ms
+            && !is_own(other.id)
+    })
+}
+
+/// The operations that open workflows have begun or may begin. They are kept, so that none is begun twice.
+pub(crate) fn children(view: &ClusterView) -> BTreeSet<OperationId> {
+    open_items(view).map(|(_, item)| item.id).collect()
+}
+
+/// Rewrites the settings unchanged for kinds that can conflict, so that two servers do not both admit one.
+pub(super) fn serialize(view: &ClusterView, workflow: &Workflow) -> Transaction {
+    let can_conflict = matches!(
+        workflow.kind,
+        WorkflowKind::Upgrade | WorkflowKind::Balance | WorkflowKind::Patch
+    );
+    match view.get(&Key::CONFIG).filter(|_| can_conflict) {
+        Some(config) => Transaction::new()
+            .expect(Key::CONFIG, config.revision)
+            .put(config.value),
+        None => Transaction::new(),
+    }
+}
+
 fn open_items(view: &ClusterView) -> impl Iterator<Item = (&Operation, &WorkItem)> {
     let workflows = view.unfinished_operations().filter_map(|it| Some((it, it.workflow()?)));
     workflows.flat_map(|(operation, workflow)| workflow.items.iter().map(move |item| (operation, item)))
@@ -225,7 +275,17 @@ pub(super) fn close(view: &ClusterView, workflow: &mut Workflow, now_ms: u64) ->
             request.clear();
         }
     }
-    delete_copies(view, |id| workflow.items.iter().any(|item| item.id == id), now_ms)
+    // Other items wait for their operations, also after a cancellation.
+    let children = workflow.items.iter().flat_map(|item| match &item.action {
+        WorkAction::Patch(patch) => [Some(item.id), patch.snapshot],
+        _ => [None, None],
+    });
+    let open = children
+        .filter_map(|id| view.operations.get(&id?))
+        .filter(|child| !child.value.is_ended());
+    let deletions = delete_copies(view, |id| workflow.items.iter().any(|item| item.id == id), now_ms);
+    open.filter_map(|child| cancel::cancel(child, None, now_ms).ok())
+        .fold(deletions, Transaction::and)
 }
 
 /// Removes temporary images that no workflow needs, and cancels the operations that still make such images.

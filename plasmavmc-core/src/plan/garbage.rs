@@ -50,11 +50,12 @@ impl Planning<'_> {
     }
 
     fn old_operations(&self) -> Vec<Ended> {
+        let needed = workflow::children(self.view);
         let operations = self
             .view
             .operations
             .values()
-            .filter(|operation| operation.value.is_ended());
+            .filter(|operation| operation.value.is_ended() && !needed.contains(&operation.value.id));
         let operations = operations.map(|operation| {
             let key = Key::of_operation(&operation.value);
             (operation.value.updated_at_ms, key, operation.revision)

@@ -10,7 +10,7 @@ use plasmavmc_proto::api::operation_service_server::OperationService;
 use plasmavmc_proto::api::{
     self, CancelOperationRequest, GetOperationRequest, ListOperationsRequest, ListOperationsResponse,
 };
-use plasmavmc_types::{Operation, OperationId, Role};
+use plasmavmc_types::{Operation, OperationId, Role, WorkflowKind};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -138,6 +138,13 @@ pub(super) async fn cancel(backend: &Backend, id: &str) -> Result<api::Operation
         }
         if operation.value.vm().is_none() && !backend.scope.lists(view, &operation.value) {
             return Err(ApiError::NeedsFullView("cancel the operations of others"));
+        }
+        let is_upgrade = operation
+            .value
+            .workflow()
+            .is_some_and(|it| it.kind == WorkflowKind::Upgrade);
+        if is_upgrade && backend.requester.as_ref().is_some_and(|by| by.role < Role::Admin) {
+            return Err(ApiError::NeedsAdmin("cancel an upgrade".to_owned()));
         }
         let vm = operation.value.vm().and_then(|vm| view.vms.get(&vm));
         Ok(Some(cancel::cancel(operation, vm, wall_ms())?))

@@ -168,3 +168,26 @@ async fn a_job_is_found_and_called_off_like_an_operation() {
     let of_vm = operations::list(&cluster.backend, of_vm).await.unwrap().operations;
     assert!(of_vm.len() == 1 && of_vm[0].vm_name == "web", "{of_vm:#?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_an_admin_cancels_an_upgrade() {
+    use plasmavmc_types::{Operation, Requester, Role, Task, Workflow, WorkflowKind};
+    let cluster = Played::of_hosts(1).await;
+    let task = Task::Workflow(Workflow {
+        kind: WorkflowKind::Upgrade,
+        subject: String::new(),
+        parallel: 1,
+        items: Vec::new(),
+    });
+    let id = samples::job().id;
+    cluster
+        .write(Transaction::new().create(Operation::new(id, task, 0, 0)))
+        .await;
+    for (role, may) in [(Role::Operator, false), (Role::Admin, true)] {
+        let backend = cluster.backend.clone().requested_by(Some(Requester {
+            name: "bob".to_owned(),
+            role,
+        }));
+        assert_eq!(operations::cancel(&backend, &id.to_string()).await.is_ok(), may);
+    }
+}

@@ -107,7 +107,8 @@ async fn begun(backend: &Backend, order: &Order, asked: &Asked) -> Result<Operat
         let write = match decide(backend, view, heard, order, id) {
             Err(ApiError::Rejected(rejection)) if order.is_cold && rejection.reason == "VM_RUNNING" => {
                 let to = order.migration(view, vm, id)?.to;
-                let workflow = plans::cold_migration(Builder::new(&mut new_operation_id), view, vm, to);
+                let workflow =
+                    plans::cold_migration(Builder::new(&mut new_operation_id), view, vm, to, order.timeout_s);
                 backend.admit(view, id, Task::Workflow(workflow), backend.host)?
             }
             decided => decided?.requested_by(backend.requester.as_ref()),

@@ -26,13 +26,15 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often an item is repeated after a transient error.
 const MAX_RETRIES: u32 = 60;
 
-pub async fn run(member: &Member, running: &Running, id: OperationId) {
+pub async fn run(member: &Member, running: &Running, id: OperationId, is_cleanup: bool) {
+    let may_pass =
+        |error: &OperationError| workflow::is_transient(error) || is_cleanup && workflow::delays_cleanup(error);
     edit(running, id, |item| item.state = OperationState::Running).await;
     let mut retries = 0..MAX_RETRIES;
     let outcome = loop {
         let attempt = async { Item::load(member, running, id)?.execute().await };
         match task::boxed(attempt).await.map_err(OperationError::from) {
-            Err(error) if workflow::is_transient(&error) && retries.next().is_some() => sleep(POLL_INTERVAL).await,
+            Err(error) if may_pass(&error) && retries.next().is_some() => sleep(POLL_INTERVAL).await,
             outcome => break outcome,
         }
         // Waits for a quorum, so that an outage does not use up the retries.
@@ -95,7 +97,17 @@ impl<'a> Item<'a> {
 
     async fn execute(&self) -> Result<String, ApiError> {
         let id = self.record.id;
+        let is_overruled = |vm| {
+            self.backend.cache.read(|view| {
+                self.running
+                    .stored(view)
+                    .is_ok_and(|it| workflow::is_stopped_by_others(view, &it.value, vm))
+            })
+        };
         match &self.record.action {
+            WorkAction::Lifecycle { vm, .. } if self.record.is_cleanup && is_overruled(*vm) => {
+                Ok("skipped: somebody else has stopped it".to_owned())
+            }
             WorkAction::Lifecycle { vm, kind, timeout_s } => {
                 self.order(id, Order::new(vm.to_string(), *kind, false, *timeout_s))
                     .await

@@ -41,7 +41,7 @@ async fn drive(member: &Member, running: &Running) -> Outcome {
             Next::End(outcome) => return outcome,
             Next::Run(items) => {
                 let new = items.into_iter().filter(|item| begun.insert(item.id));
-                active.extend(new.map(|item| item::run(member, running, item.id)));
+                active.extend(new.map(|item| item::run(member, running, item.id, item.is_cleanup)));
             }
         }
         active.next().await.ok_or_else(interrupted)?;

@@ -8,7 +8,7 @@ program systemd-run 'shift 3; "$@"'
 program systemctl 'case $* in
     *is-active*patch*) exit 3 ;;
     is-active*) echo active ;;
-    is-enabled*) echo static ;;
+    is-enabled*target) echo static ;;
     *ActiveState*) echo inactive ;;
 esac'
 program df 'echo header; echo none 9000000 0 9000000 0% /'
