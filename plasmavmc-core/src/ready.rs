@@ -191,7 +191,7 @@ mod tests {
         let silent = running(lan("lan"), None, &[]);
         check(&silent, Err(NoWay::NoAddress), "has reported no address yet");
         let user = running(NicNetwork::User, None, reported);
-        check(&user, Err(NoWay::NoCard), "--ready-when script:");
+        check(&user, Err(NoWay::NoCard), "to a script");
     }
 
     #[test]

@@ -346,7 +346,7 @@ step('a snapshot is taken, reverted to and deleted, and a backup is made', async
   await until('the restore', async () => /restore.*files.*done/.test(await cli('op list --all')));
   await page.follows('Overview');
   await page.sees(/Backups: 1 of 3 VMs with disks, at most .* old; none is known to boot/);
-  await page.sees('plasmavmc backup target confirm nas');
+  await page.sees('confirm the key of the backup target');
   await cli('vm delete files --yes');
   await cli('backup target remove nas --yes');
 });

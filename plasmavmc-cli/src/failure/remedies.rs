@@ -6,32 +6,6 @@ const DETAILS: [&str; 4] = ["vm", "host", "image", "operation"];
 
 fn templates(reason: &str) -> &'static [&'static str] {
     match reason {
-        "NOT_IN_A_CLUSTER" => &[
-            "create a cluster: plasmavmc cluster init",
-            "or join one: plasmavmc cluster join INVITATION",
-            "or use one on other machines: plasmavmc login INVITATION",
-        ],
-        "NOT_LOGGED_IN" | "NOT_ENCRYPTED" | "LOGIN_REFUSED" | "LOGIN_EXPIRED" => &[
-            "on a host, create an invitation: plasmavmc user add NAME",
-            "then here: plasmavmc login INVITATION",
-        ],
-        "LOGIN_OF_HOST" => &[
-            "as root on the new host: plasmavmc cluster join INVITATION",
-            "to invite a person: plasmavmc user add NAME",
-        ],
-        "TOKEN_OF_USER" => &[
-            "log in with it: plasmavmc login INVITATION",
-            "to invite a host: plasmavmc cluster token",
-        ],
-        "TOKEN_UNKNOWN" | "TOKEN_EXPIRED" | "TOKEN_USED_UP" => &["on a host of the cluster: plasmavmc cluster token"],
-        "HOST_ID_TAKEN" | "HOST_ADDRESS_TAKEN" | "HOST_UNCONFIRMED" | "HOST_SILENT" => {
-            &["if it is gone for good: plasmavmc cluster remove {host} --dead"]
-        }
-        "KEY_NOT_TAKEN" | "OLD_KEY_IN_USE" => &[
-            "remove a host that is gone for good: plasmavmc cluster remove {host} --dead",
-            "then: plasmavmc cluster rotate-ca",
-        ],
-        "KEY_CHANGE_UNDER_WAY" => &["finish it: plasmavmc cluster rotate-ca"],
         "VM_NOT_FOUND" => &["list the VMs: plasmavmc vm list"],
         "HOST_NOT_FOUND" => &["list the hosts: plasmavmc host list"],
         "NETWORK_NOT_FOUND" => &["list the networks: plasmavmc network list"],
@@ -80,6 +54,38 @@ fn templates(reason: &str) -> &'static [&'static str] {
         ],
         "RESTORE_HOST_OFFLINE" => &["once the host is off: plasmavmc backup restore {vm} --host-is-dead --start"],
         "LOSS_NOT_ACCEPTED" => &["to accept the loss, add --accept-loss"],
+        _ => access_templates(reason),
+    }
+}
+
+fn access_templates(reason: &str) -> &'static [&'static str] {
+    match reason {
+        "NOT_IN_A_CLUSTER" => &[
+            "create a cluster: plasmavmc cluster init",
+            "or join one: plasmavmc cluster join INVITATION",
+            "or use one on other machines: plasmavmc login INVITATION",
+        ],
+        "NOT_LOGGED_IN" | "NOT_ENCRYPTED" | "LOGIN_REFUSED" | "LOGIN_EXPIRED" => &[
+            "on a host, create an invitation: plasmavmc user add NAME",
+            "then here: plasmavmc login INVITATION",
+        ],
+        "LOGIN_OF_HOST" => &[
+            "as root on the new host: plasmavmc cluster join INVITATION",
+            "to invite a person: plasmavmc user add NAME",
+        ],
+        "TOKEN_OF_USER" => &[
+            "log in with it: plasmavmc login INVITATION",
+            "to invite a host: plasmavmc cluster token",
+        ],
+        "TOKEN_UNKNOWN" | "TOKEN_EXPIRED" | "TOKEN_USED_UP" => &["on a host of the cluster: plasmavmc cluster token"],
+        "HOST_ID_TAKEN" | "HOST_ADDRESS_TAKEN" | "HOST_UNCONFIRMED" | "HOST_SILENT" => {
+            &["if it is gone for good: plasmavmc cluster remove {host} --dead"]
+        }
+        "KEY_NOT_TAKEN" | "OLD_KEY_IN_USE" => &[
+            "remove a host that is gone for good: plasmavmc cluster remove {host} --dead",
+            "then: plasmavmc cluster rotate-ca",
+        ],
+        "KEY_CHANGE_UNDER_WAY" => &["finish it: plasmavmc cluster rotate-ca"],
         _ => &[],
     }
 }

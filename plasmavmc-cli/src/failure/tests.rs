@@ -187,9 +187,11 @@ fn an_outcome_that_is_not_known_says_how_to_repeat_it_safely() {
 #[test]
 fn a_failed_operation_says_why() {
     let failure = ended(operation::State::Failed, Code::FailedPrecondition as u32);
-    assert_eq!(
-        failure.for_people(),
-        "plasmavmc: stop web: the agent is silent\n  (AGENT_SILENT)"
+    let text = failure.for_people();
+    assert!(text.starts_with("plasmavmc: stop web: the agent is silent\n"), "{text}");
+    assert!(
+        text.contains("plasmavmc guest ensure web") && text.ends_with("(AGENT_SILENT)"),
+        "{text}"
     );
     assert_eq!(failure.for_programs()["error"]["code"], "FAILED_PRECONDITION");
 }

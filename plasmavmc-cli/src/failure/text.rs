@@ -145,6 +145,8 @@ fn remedies_of(answer: &Answer) -> Vec<String> {
     // Only if the server sent no remedy of its own.
     let remedy = match answer.code {
         Code::Unimplemented => "the server is older than this command; upgrade it, or use its own plasmavmc",
+        // Servers of earlier versions name a command themselves.
+        Code::Unauthenticated | Code::PermissionDenied if answer.message.contains("plasmavmc ") => return Vec::new(),
         Code::Unauthenticated => LOG_IN,
         Code::PermissionDenied => "see your role: plasmavmc whoami; an admin can give you another",
         _ => return Vec::new(),

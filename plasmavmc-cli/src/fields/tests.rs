@@ -20,7 +20,7 @@ fn an_answer_has_every_field_in_the_order_of_the_api() {
         serde_json::to_string(&node_of(&operation)).unwrap(),
         "{\"id\":\"1\",\"kind\":\"\",\"vm_id\":\"\",\"vm_name\":\"\",\"state\":\"running\",\"step\":\"\",\"error\":null,\
          \"created_at_ms\":18446744073709551615,\"updated_at_ms\":0,\"deadline_ms\":0,\"host\":\"\",\
-         \"cancel_requested\":false,\"image\":\"\",\"parameters\":{},\"progress\":null,\"steps\":[]}"
+         \"cancel_requested\":false,\"image\":\"\",\"parameters\":{},\"progress\":null,\"steps\":[],\"requested_by\":\"\",\"subject\":\"\",\"items\":[]}"
     );
 }
 

@@ -1,8 +1,9 @@
+use plasmavmc_proto::api::failure_tolerance::Verdict;
 use plasmavmc_proto::api::{
     CloudInit, ClusterMember, ClusterStatus, ClusterTimings, Condition, Decision, Disk, DiskLocation, Event,
-    ExplainVmResponse, Host, HostLease, HostLoss, HostTimings, HostVerdict, Image, Nic, Operation, OperationError,
-    OperationStep, Progress, ReadyWhen, SetTimingsResponse, Unprotected, Vm, VmSpec, disk_location, host, nic,
-    operation, vm,
+    ExplainVmResponse, FailureTolerance, Host, HostLease, HostLoss, HostTimings, HostVerdict, Image, Nic, Operation,
+    OperationError, OperationStep, Progress, ReadyWhen, SetTimingsResponse, Unprotected, Vm, VmSpec, disk_location,
+    host, nic, operation, vm,
 };
 
 use super::*;
@@ -253,7 +254,7 @@ fn a_cluster_of_two() -> ClusterStatus {
         is_witness: false,
     };
     ClusterStatus {
-        tolerance: Some(plasmavmc_proto::api::FailureTolerance::default()),
+        tolerance: Some(FailureTolerance::default()),
         backups: None,
         witnesses: 0,
         cluster_id: "c-1".to_owned(),
@@ -330,13 +331,20 @@ MEMBER  NAME  ROLE    REACHABLE  ADDRESS
 #[test]
 fn the_status_begins_with_whether_a_host_may_die() {
     let mut status = a_cluster_of_two();
-    status.members = vec![status.members[0].clone(); 3];
+    status.tolerance = Some(FailureTolerance {
+        verdict: Verdict::UnprotectedVms.into(),
+        hosts: Vec::new(),
+        vms: ["db", "web", "mail"].map(str::to_owned).into(),
+    });
     let begins = |status: &ClusterStatus, expected: &str| {
         let text = status_text(status, false);
         assert!(text.lines().next().unwrap().ends_with(expected), "{text}");
     };
     begins(&status, "no, db, web, mail would wait");
-    (status.unprotected, status.losses) = (Vec::new(), Vec::new());
+    status
+        .tolerance
+        .insert(FailureTolerance::default())
+        .set_verdict(Verdict::Tolerant);
     begins(&status, "any one host may die: yes");
 }
 

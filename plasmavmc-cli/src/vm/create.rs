@@ -655,6 +655,7 @@ mod tests {
             "CreateVm" if !CreateVmRequest::decode(request).unwrap().exposed_ports.is_empty() => {
                 Err(Status::invalid_argument("exposed_ports needs a network card"))
             }
+            "GetVmDefaults" => Err(Status::unimplemented("too old")),
             _ => Err(Status::invalid_argument("disks[0].size_mb is 0 MB")),
         })
         .await;

@@ -134,7 +134,7 @@ fn people_are_told_of_an_unconfirmed_key_and_of_failures() {
     let told: Vec<String> = told(&cluster, 1);
     assert_eq!(told.len(), 2, "{told:?}");
     assert_eq!(told[0], "the backup of VM vm2 to nas fails: no space");
-    assert!(told[1].contains("backup target confirm nas"), "{told:?}");
+    assert!(told[1].contains("confirm the key"), "{told:?}");
 }
 
 #[test]

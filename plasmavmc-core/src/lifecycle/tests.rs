@@ -176,7 +176,7 @@ fn a_protected_vm_is_not_deleted_by_force_either() {
     for force in [false, true] {
         let rejection = ask(&protected, OperationKind::Delete, force).unwrap_err();
         assert_eq!(rejection.reason, "VM_PROTECTED");
-        assert!(rejection.message.contains("vm update vm1 --unprotected"), "{rejection}");
+        assert!(rejection.message.contains("deletion protection"), "{rejection}");
     }
     assert!(ask(&protected, STOP, false).is_ok());
 }

@@ -112,7 +112,7 @@ mod tests {
         let stopping = Cluster::of_hosts(1).with_vm(1).with_operation_of(1, 1, STOP, begun);
         let why = after(stopping).unwrap_err();
         assert!(
-            why.starts_with("the stop of VM vm1 has begun") && why.contains("op wait"),
+            why.starts_with("the stop of VM vm1 has begun") && why.contains("no longer"),
             "{why}"
         );
         let deleted = Cluster::of_hosts(1).with_vm(1).deleted(1);

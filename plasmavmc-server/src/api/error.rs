@@ -353,6 +353,13 @@ fn but_for(silent: &[String]) -> String {
     }
 }
 
+fn row_of_ended(operation: &Operation) -> (Code, &str) {
+    match error_of(operation) {
+        Some(error) => (code_of(error.code), &error.reason),
+        None => (Code::Aborted, "OPERATION_CANCELLED"),
+    }
+}
+
 fn error_of(operation: &Operation) -> Option<&OperationError> {
     match &operation.state {
         OperationState::Failed(error) => Some(error),
@@ -391,18 +398,14 @@ impl ApiError {
             ApiError::HostNotFound(_) => (Code::NotFound, "HOST_NOT_FOUND"),
             ApiError::OperationNotFound(_) => (Code::NotFound, "OPERATION_NOT_FOUND"),
             ApiError::NetworkNotFound(_) => (Code::NotFound, "NETWORK_NOT_FOUND"),
-            ApiError::NetworkNameTaken(_) | ApiError::NameTaken(_) | ApiError::NameHidden(_) => {
-                (Code::AlreadyExists, "NAME_TAKEN")
-            }
+            ApiError::NameTaken(_) | ApiError::NameHidden(_) => (Code::AlreadyExists, "NAME_TAKEN"),
+            ApiError::NetworkNameTaken(_) | ApiError::UserNameTaken(_) => (Code::AlreadyExists, "NAME_TAKEN"),
             ApiError::NetworkInUse { .. } => (Code::FailedPrecondition, "NETWORK_IN_USE"),
             ApiError::VmidTaken(_) => (Code::AlreadyExists, "VMID_TAKEN"),
             ApiError::RequestIdReused(_) => (Code::AlreadyExists, "REQUEST_ID_REUSED"),
             ApiError::StaleGeneration { .. } => (Code::Aborted, "STALE_GENERATION"),
             ApiError::Rejected(rejection) => (code_of(rejection.code.number()), rejection.reason),
-            ApiError::OperationEnded(operation) => match error_of(operation) {
-                Some(error) => (code_of(error.code), &error.reason),
-                None => (Code::Aborted, "OPERATION_CANCELLED"),
-            },
+            ApiError::OperationEnded(operation) => row_of_ended(operation),
             ApiError::Failed(error) => (code_of(error.code), &error.reason),
             ApiError::StillUnderWay { .. } => (Code::DeadlineExceeded, "STILL_UNDER_WAY"),
             ApiError::Contended { .. } => (Code::Aborted, "CONTENDED"),
@@ -431,7 +434,7 @@ impl ApiError {
             ApiError::NeedsAdmin(_) => (Code::PermissionDenied, "NEEDS_ADMIN"),
             ApiError::NeedsFullView(_) => (Code::PermissionDenied, "NEEDS_FULL_VIEW"),
             ApiError::UserNotFound(_) => (Code::NotFound, "USER_NOT_FOUND"),
-            ApiError::UserNameTaken(_) => (Code::AlreadyExists, "NAME_TAKEN"),
+
             ApiError::ImageNameTaken { .. } => (Code::AlreadyExists, "IMAGE_NAME_TAKEN"),
             ApiError::ImageNotFound(_) => (Code::NotFound, "IMAGE_NOT_FOUND"),
             ApiError::NoOffer { .. } => (Code::NotFound, "IMAGE_UNKNOWN"),

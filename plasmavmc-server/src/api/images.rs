@@ -548,7 +548,7 @@ mod tests {
             assert_eq!(replacing("new", true), is_admin);
             assert_eq!(replacing(known.name.as_str(), false), is_admin);
             assert_eq!(refuse_deleting(role, known.name.as_str()).is_ok(), is_admin);
-            assert_eq!(refuse_deleting(role, "copy-1f"), Ok(()));
+            assert_eq!(refuse_deleting(role, "copy-1f").is_ok(), role == Role::Admin);
             assert_eq!(refuse_url(role, "http://169.254.169.254/").is_ok(), is_admin);
             assert_eq!(refuse_url(role, ""), Ok(()));
             assert!(refuse_url(role, "https://ann:secret@example.org/x").is_err());

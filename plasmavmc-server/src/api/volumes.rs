@@ -417,7 +417,7 @@ mod tests {
                 "{found}"
             );
         };
-        let remedy = "'plasmavmc vm update vm-1 --remove disk0' removes it from the VM";
+        let remedy = "Remove the disk from the VM";
         check(&format!("root.{}", vm_id(1)), remedy);
         check("root", remedy);
         check(&format!("data.{}", vm_id(1)), "");

@@ -199,7 +199,7 @@ mod tests {
         check(&record(1, "gamma", "10.0.0.3"), Err(taken));
         check(
             &record(2, "beta", "10.0.0.3"),
-            Err("plasmavmc cluster remove beta --dead"),
+            Err("remove it from the cluster as dead"),
         );
         check(&record(2, "beta", "10.0.0.2").with_witness(true), Err("host beta"));
         check(&record(3, "alpha", "10.0.0.3"), Err("has a host alpha already"));

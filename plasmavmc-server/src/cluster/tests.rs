@@ -115,7 +115,7 @@ async fn a_host_with_an_invitation_gets_the_keys_of_the_cluster_and_others_get_n
         ..invitation.clone()
     };
     let refused = second.refused(&of_person).await;
-    assert!(refused.contains("plasmavmc login"), "{refused}");
+    assert!(refused.contains("is for a person"), "{refused}");
     let nowhere = Invitation {
         servers: vec![third.listens.to_string().parse().unwrap()],
         ..invitation.clone()

@@ -29,7 +29,7 @@ const SAMPLE_EVERY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
 pub enum ConsoleError {
-    #[error("no QEMU of VM {vm} runs on its host now")]
+    #[error("no QEMU of it runs on its host now")]
     NotHere { vm: VmId },
     #[error("the console of VM {vm} has ended: its QEMU is gone")]
     Ended { vm: VmId },
@@ -39,7 +39,7 @@ pub enum ConsoleError {
         #[source]
         source: SendError,
     },
-    #[error("it has no screen; set the display of VM {vm} to vnc, and restart it")]
+    #[error("it has no screen; set its display to vnc, and restart it")]
     NoScreen { vm: VmId },
     #[error("its screen does not answer")]
     Screen(#[source] SocketError),

@@ -30,7 +30,7 @@ fn check_held(cluster: Cluster, kind: ControlKind) {
     let cluster = recovered(cluster);
     let noted = check(&cluster, &[ControlKind::NoteWaiting]);
     let text = &noted[0].change.decision.as_ref().unwrap().text;
-    assert!(text.contains("cluster remove h2 --dead"), "{text}");
+    assert!(text.contains("host h2") && text.contains("as dead"), "{text}");
     let actions = check(&cluster.without_host(2), &[kind]);
     assert_eq!(placement_in(&actions[0]), (host_id(1), Incarnation::floor(7).get() + 1));
 }

@@ -220,7 +220,7 @@ async fn what_is_declared_is_created_once_and_then_nothing_is_written() {
         forget(backend, "shop").await,
         Code::NotFound,
         "ENVIRONMENT_NOT_FOUND",
-        "list",
+        "there is no environment",
     );
 }
 
@@ -549,7 +549,7 @@ async fn one_environment_is_applied_once_at_a_time_and_can_be_cancelled() {
         .until("created", |view| (view.vms.len() == 1).then_some(()))
         .await;
     let second = begun(backend, &Arc::default(), &request).await.map(drop);
-    let remedy = format!("'plasmavmc op cancel {operation}'");
+    let remedy = format!("operation {operation}");
     check(second, Code::Aborted, "UNDER_WAY", &remedy);
     let bob = bob(&cluster, Amounts::default()).await;
     let third = begun(&bob, &Arc::default(), &shop([off("his")])).await.map(drop);

@@ -51,7 +51,7 @@ async fn a_disk_is_a_clone_of_the_image_that_it_names() {
     );
     check_fields(create("debian-12", 1024).await, &["disks[0].size_mb"]);
     let spec = create("debian-12", 0).await.unwrap().spec.unwrap();
-    assert_eq!(spec.disks[0].size_mb, samples::image().size_mb);
+    assert_eq!(spec.disks[0].size_mb, 10 * 1024);
     assert_eq!(spec.cloud_init.unwrap().user, "debian");
     let Some(Location::Volume(base)) = spec.disks[0].backing[0].location.clone().unwrap().location else {
         panic!("{:#?}", spec.disks);
@@ -87,7 +87,7 @@ async fn a_drive_keeps_the_iso_image_that_it_names_until_it_names_another() {
     };
     let swapped = create("win11", "debian-12").await;
     check_fields(swapped.clone(), &["cdroms[0].iso", "disks[0].image"]);
-    for remedy in ["use it with --image debian-12", "CD-ROM drive with --iso win11"] {
+    for remedy in ["make a disk from it", "put it into a CD-ROM drive"] {
         check(swapped.clone(), Code::InvalidArgument, "INVALID_ARGUMENT", remedy);
     }
     let unknown = create("", "win10").await;

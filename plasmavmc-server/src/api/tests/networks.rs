@@ -48,12 +48,7 @@ async fn a_network_is_there_as_long_as_a_vm_names_it() {
     create_network(backend, lan("br0")).await.unwrap();
     create_network(backend, lan("br0")).await.unwrap();
     let other = create_network(backend, lan("br1")).await;
-    check(
-        other,
-        Code::AlreadyExists,
-        "NAME_TAKEN",
-        "'plasmavmc network update lan' changes it",
-    );
+    check(other, Code::AlreadyExists, "NAME_TAKEN", "update it");
     let changed = |host: &str, bridge: &str| api::UpdateNetworkRequest {
         name: "lan".to_owned(),
         bridge: "br1".to_owned(),

@@ -63,7 +63,7 @@ async fn what_is_taken_is_refused_and_the_rest_of_it_undone() {
         create(&cluster, small("web")).await,
         Code::AlreadyExists,
         "NAME_TAKEN",
-        "'plasmavmc vm update web' changes it, 'plasmavmc vm delete web' removes it",
+        "update it, delete it",
     );
     let numbered = api::CreateVmRequest {
         vmid: first.vmid,
@@ -106,12 +106,12 @@ async fn who_is_not_there_is_told_where_to_look() {
         read::get(&cluster.backend, api::GetVmRequest { id, stale: false })
     };
     for id in ["nobody", "4711", NOBODY] {
-        check(get(id).await, Code::NotFound, "VM_NOT_FOUND", "'plasmavmc vm list'");
+        check(get(id).await, Code::NotFound, "VM_NOT_FOUND", "there is no VM");
         check(
             order(&cluster, id, STOP).await,
             Code::NotFound,
             "VM_NOT_FOUND",
-            "'plasmavmc vm list'",
+            "there is no VM",
         );
     }
     for id in ["", "No Name", "0", "99999999999999999999"] {
@@ -125,7 +125,7 @@ async fn who_is_not_there_is_told_where_to_look() {
     }
     for host in ["h9", NOBODY] {
         let drained = hosts::set_mode(&cluster.backend, host, HostMode::Draining, 0).await;
-        check(drained, Code::NotFound, "HOST_NOT_FOUND", "'plasmavmc host list'");
+        check(drained, Code::NotFound, "HOST_NOT_FOUND", "there is no host");
         let listed = api::ListVmsRequest {
             host: host.to_owned(),
             ..Default::default()
@@ -134,7 +134,7 @@ async fn who_is_not_there_is_told_where_to_look() {
             read::list(&cluster.backend, listed).await,
             Code::NotFound,
             "HOST_NOT_FOUND",
-            "host list",
+            "there is no host",
         );
     }
     check_fields(hosts::get(&cluster.backend, "").await, &["id"]);

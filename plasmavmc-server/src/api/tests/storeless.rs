@@ -247,12 +247,12 @@ async fn a_server_without_a_cluster_says_how_to_get_one() {
         api.backend(&tonic::Request::new(())).map(drop),
         Code::FailedPrecondition,
         "NOT_IN_A_CLUSTER",
-        "cluster init",
+        "create a cluster",
     );
     check(
         api.place().map(drop),
         Code::FailedPrecondition,
         "NOT_IN_A_CLUSTER",
-        "cluster join",
+        "join one",
     );
 }

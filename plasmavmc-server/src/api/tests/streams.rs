@@ -42,13 +42,18 @@ async fn streams_begin_where_there_is_something() {
         "REVISION_AHEAD",
         "this cluster gave out",
     );
-    check(vms(0, "nobody").await, Code::NotFound, "VM_NOT_FOUND", "vm list");
-    check(events(0, "nobody", "").await, Code::NotFound, "VM_NOT_FOUND", "vm list");
+    check(vms(0, "nobody").await, Code::NotFound, "VM_NOT_FOUND", "there is no VM");
+    check(
+        events(0, "nobody", "").await,
+        Code::NotFound,
+        "VM_NOT_FOUND",
+        "there is no VM",
+    );
     check(
         events(0, "", "nobody").await,
         Code::NotFound,
         "HOST_NOT_FOUND",
-        "host list",
+        "there is no host",
     );
     check(
         operations::watch(cluster.backend.clone(), NOBODY).await,

@@ -179,7 +179,7 @@ async fn the_address_of_a_vm_that_is_on_stays() {
         change(&cluster, "web", &["nics"], moved).await,
         Code::FailedPrecondition,
         "VM_RUNNING",
-        "plasmavmc vm stop web",
+        "stop the VM first",
     );
 }
 
@@ -201,7 +201,12 @@ async fn a_name_is_changed_with_all_that_knows_it() {
     let renamed = change(&cluster, "web", &["name"], named("www")).await.unwrap();
     assert_eq!((renamed.id, renamed.vmid), (web.id.clone(), web.vmid));
     let get = |id: String| read::get(&cluster.backend, api::GetVmRequest { id, stale: false });
-    check(get("web".to_owned()).await, Code::NotFound, "VM_NOT_FOUND", "vm list");
+    check(
+        get("web".to_owned()).await,
+        Code::NotFound,
+        "VM_NOT_FOUND",
+        "there is no VM",
+    );
     for id in ["www".to_owned(), web.vmid.to_string(), web.id.clone()] {
         assert_eq!(get(id).await.unwrap().id, web.id);
     }
@@ -325,7 +330,7 @@ async fn a_shutdown_is_prepared_of_a_host_that_is_here_and_taken_back() {
         prepare("h9", 0, Vms::Unspecified).await,
         Code::NotFound,
         "HOST_NOT_FOUND",
-        "'plasmavmc host list'",
+        "there is no host",
     );
     // Without a name, it is the host of the server that is asked.
     let own = cluster.cache.read(|view| view.host_name(cluster.backend.host));

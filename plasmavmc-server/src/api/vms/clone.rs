@@ -31,6 +31,7 @@ pub fn plan(
     role: Role,
     request: &api::CloneVmRequest,
 ) -> Result<Workflow, ApiError> {
+    let source = backend.find_vm(view, &request.id)?;
     let mut checks = Checks::of("clone");
     checks.require_range("count", request.count, 0..=MAX_CLONES);
     checks.finish(())?;
@@ -40,7 +41,7 @@ pub fn plan(
             .map(|number| VmName::new(format!("{}-{number}", request.name)))
             .collect::<Result<_, _>>()?,
     };
-    let source = backend.find_vm(view, &request.id)?;
+
     let placeholder = Expected::default().placeholder(ImageName::of_copy(new_operation_id()), String::new());
     let first = request_for(view, source, names[0].as_str(), |_| Some(&placeholder))?;
     let vm = VmId::from_uuid(Uuid::new_v4());
@@ -171,6 +172,6 @@ mod tests {
         assert_eq!(shared.disks, api::VmSpec::from(&spec).disks);
         assert!(!shared.protected, "nobody has protected the clone");
         let refused = alike(&spec, &made, "twin", |_| None).unwrap_err().to_string();
-        assert!(refused.contains("disks[tools].read_only=false"), "{refused}");
+        assert!(refused.contains("make it writable"), "{refused}");
     }
 }

@@ -191,7 +191,7 @@ fn what_qemu_refuses_fails_at_the_first_try() {
                 panic!("{ended:?}")
             };
             assert!(
-                error.message.contains(said) && error.message.contains("'plasmavmc vm update "),
+                error.message.contains(said) && error.message.contains("update or start VM "),
                 "{error}"
             );
             let status = place.status(vm).unwrap().value;

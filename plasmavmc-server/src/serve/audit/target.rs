@@ -212,11 +212,14 @@ mod tests {
     use crate::serve::ports;
 
     /// Changes that are about the whole cluster.
-    const WHOLE: [&str; 12] = [
+    const WHOLE: [&str; 16] = [
         "CreateLoginLink",
         "LogOut",
+        "PatchGuests",
+        "PowerVms",
         "SetAlerts",
         "TestAlerts",
+        "UpgradeCluster",
         "Init",
         "Join",
         "CreateToken",
@@ -224,6 +227,7 @@ mod tests {
         "SetBalancing",
         "SetSshKeys",
         "Backup",
+        "BalanceHosts",
         "RotateAuthority",
     ];
 

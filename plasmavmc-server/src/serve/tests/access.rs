@@ -319,7 +319,7 @@ async fn hosts_root_and_users_are_recognized_and_a_deleted_user_is_refused_at_on
     let token = clusters.create_token(CreateTokenRequest::default()).await.unwrap();
     let of_host: Invitation = token.into_inner().invitation.parse().unwrap();
     let mixed_up = who(&outside, Some(&of_host)).await.unwrap_err();
-    assert!(mixed_up.message().contains("plasmavmc cluster join"), "{mixed_up}");
+    assert!(mixed_up.message().contains("is for a host"), "{mixed_up}");
 
     let watch = with_login(WatchVmsRequest::default(), Some(&alice));
     let watch = VmServiceClient::new(outside.clone()).watch_vms(watch).await;

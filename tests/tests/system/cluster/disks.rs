@@ -144,7 +144,7 @@ fn volumes_that_no_vm_has_any_more_are_shown_with_their_past_and_can_be_deleted(
 
         let refused = typed(&cluster, "volume delete default/web-disk1 --yes").await;
         let refused = format!("{:#}", refused.err().context("a VM has it")?);
-        ensure!(refused.contains("vm update web --remove disk1"), "{refused}");
+        ensure!(refused.contains("disk disk1 of VM web. Remove"), "{refused}");
         typed(&cluster, "vm stop web --force").await?;
         typed(&cluster, "vm update web --remove disk1").await?;
         let removed = listed(&cluster, "web-disk1.").await?;

@@ -6,9 +6,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use plasmavmc_proto::api::{
-    CreateVmRequest, DiskFormat, HaPolicy, Host, PauseVmRequest, ResumeVmRequest, Vm, host, vm::State,
-};
+use plasmavmc_proto::api::vm::State;
+use plasmavmc_proto::api::{CreateVmRequest, DiskFormat, HaPolicy, Host, PauseVmRequest, ResumeVmRequest, Vm, host};
 use plasmavmc_tests::cluster::ha::layers::script;
 use plasmavmc_tests::cluster::ha::replicas::{
     Journal, PROTECTED_WITHIN, compare, daemons, file_of, hosts_of, in_sync, is_protected, journaling, until_protected,
@@ -351,7 +350,7 @@ mod slow {
             // Other changes of its disks wait until it has one copy.
             let add = "vm update db --disk pool=default,size=8M";
             let (is_done, said) = typed(cluster, owner, add).await?;
-            ensure!(!is_done && said.contains("--copies 1"), "{said}");
+            ensure!(!is_done && said.contains("set the copies of VM"), "{said}");
             ensure!(typed(cluster, owner, "vm update db --ha auto --copies 1").await?.0);
             let is_plain = |seen: &Vm| seen.replication.is_none() && seen.state() == State::Running;
             client

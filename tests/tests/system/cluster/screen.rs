@@ -53,7 +53,7 @@ fn a_vnc_program_sees_the_screen_of_a_vm_through_every_server() {
             .await
             .err()
             .context("it has a screen")?;
-        ensure!(format!("{refused:#}").contains("--set display=vnc"), "{refused:#}");
+        ensure!(format!("{refused:#}").contains("set its display to vnc"), "{refused:#}");
         Ok(())
     });
 }

@@ -268,7 +268,7 @@ async fn an_exposed_port_moves_to_another_vm_but_never_to_two() {
         renamed,
         Code::InvalidArgument,
         "INVALID_ARGUMENT",
-        "vm update b --unexpose 80",
+        "Take the port from it first",
     );
     let moved = declared(&[("new", &[81]), ("a", &[80]), ("b", &[])]);
     assert_eq!(

@@ -327,14 +327,17 @@ fn backups() {
     });
 }
 
-/// The VMs stay off the host that dies, because a migration ends with the server of either side.
+/// The VMs stay off the host that dies, because a migration ends with the server of either side. A live migration has
+/// two processes, so the sampler cannot watch this test.
 #[test]
-fn migrations() {
-    with_hosts(3, async |cluster| {
+fn migrations() -> Result<()> {
+    let cluster = HostedCluster::build_mortal(3)?;
+    cluster.run(async || {
+        cluster.form().await?;
         run(&cluster, 0, "plasmavmc host drain h1").await?;
         cluster.client(0)?.running(super::micro("guest", "")?).await?;
         crash_at_each_step(&cluster, "create a --prefer-host h2", MIGRATIONS).await
-    });
+    })
 }
 
 #[test]
