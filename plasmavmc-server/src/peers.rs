@@ -1,5 +1,6 @@
 //! The servers of other hosts, and calls to them.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,13 +10,17 @@ use plasmavmc_proto::node::node_client::NodeClient;
 use plasmavmc_types::{Address, HostId, HostName};
 use rustls::ClientConfig;
 use tokio::time::timeout;
-use tonic::transport::Channel;
+use tonic::body::Body;
+use tonic::service::Routes;
+use tonic::transport::server::TcpConnectInfo;
 use tonic::{Response, Status};
+use tower::ServiceExt;
+use tower::util::BoxCloneSyncService;
 
 use crate::task;
 
-/// The cluster port of a server.
-pub type Server = NodeClient<Channel>;
+/// A client of the service Node, of another server or of this one.
+pub type Server = NodeClient<BoxCloneSyncService<http::Request<Body>, http::Response<Body>, Status>>;
 
 /// The hosts that run VMs, with their addresses in the cluster.
 pub fn hosts(view: &ClusterView) -> impl Iterator<Item = (HostId, &HostName, &Address)> {
@@ -46,8 +51,44 @@ where
         ..ConnectOptions::default()
     };
     let channel = transport::connect(address.as_str(), &options);
-    let server = NodeClient::new(channel.map_err(|error| Status::unavailable(error.to_string()))?);
-    match timeout(within, task::boxed(call(server))).await {
+    let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
+    let service = channel.map_err(|error| Status::from_error(Box::new(error)));
+    answer(within, call(NodeClient::new(BoxCloneSyncService::new(service)))).await
+}
+
+/// Calls the service Node of this server without the network, so it also works on a host that is cut off. The limits of
+/// `client` apply.
+pub async fn ask_locally<T, F>(
+    node: &Routes,
+    client: Option<SocketAddr>,
+    within: Duration,
+    call: impl FnOnce(Server) -> F,
+) -> Result<T, Status>
+where
+    F: Future<Output = Result<Response<T>, Status>> + Send,
+{
+    let node = node.clone();
+    let service = tower::service_fn(move |mut request: http::Request<Body>| {
+        request.extensions_mut().insert(TcpConnectInfo {
+            local_addr: None,
+            remote_addr: client,
+        });
+        node.clone().oneshot(request)
+    });
+    answer(
+        within,
+        call(NodeClient::new(BoxCloneSyncService::new(
+            service.map_err(|never| -> Status { match never {} }),
+        ))),
+    )
+    .await
+}
+
+async fn answer<T>(
+    within: Duration,
+    call: impl Future<Output = Result<Response<T>, Status>> + Send,
+) -> Result<T, Status> {
+    match timeout(within, task::boxed(call)).await {
         Ok(answer) => Ok(answer?.into_inner()),
         Err(_) => {
             let seconds = within.as_secs();

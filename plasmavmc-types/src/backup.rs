@@ -113,6 +113,29 @@ impl Keep {
     };
 }
 
+/// A backup in a repository.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Backup {
+    pub id: String,
+    pub vm: VmId,
+    pub name: String,
+    pub plan: String,
+    pub consistency: String,
+    pub created_at_ms: u64,
+    /// Of all blocks that are not empty.
+    pub data_bytes: u64,
+    /// What it has added to the repository.
+    pub added_bytes: u64,
+}
+
+/// All of a backup but the content of its disks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Saved {
+    pub backup: Backup,
+    pub sizes: BTreeMap<String, u64>,
+    pub files: BTreeMap<String, Vec<u8>>,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -33,7 +33,7 @@ mod vlan;
 mod vm;
 
 pub use address::{Address, local_socket_name};
-pub use backup::{BackupPlan, BackupTarget, Keep, Repository};
+pub use backup::{Backup, BackupPlan, BackupTarget, Keep, Repository, Saved};
 pub use copies::{Copies, CopiesMove, Copy, CopyState, PoolStamps};
 pub use environment::{DoneScript, Environment, EnvironmentObject};
 pub use guest::GuestFacts;

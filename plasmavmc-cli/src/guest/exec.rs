@@ -10,7 +10,6 @@ use tokio::time::timeout;
 use tonic::{Response, Streaming};
 
 use super::{client, failed};
-use crate::client::Client;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
 

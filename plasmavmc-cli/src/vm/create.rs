@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use plasmavmc_proto::api::{
     Affinity, Cdrom, CloudInit, Cpu, CreateVmRequest, DirectBoot, DiskLocation, Firmware, GetOperationRequest,
-    GetVmDefaultsRequest, Nic, Vm, VmSpec, WhoAmIRequest, disk_location, nic,
+    GetVmDefaultsRequest, Nic, Vm, VmSpec, disk_location, nic,
 };
 use plasmavmc_types::{AllowedPorts, VmDefaults};
 
@@ -19,7 +19,7 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::parse::{DiskArg, as_typed};
 use crate::show::{addresses, vm_line};
-use crate::{image, ops, progress, show};
+use crate::{ops, progress, show};
 
 const SSH: u16 = 22;
 /// The flags for the disk `root`, as the server's refusals name them for a `--disk`.

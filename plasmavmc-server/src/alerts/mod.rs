@@ -3,8 +3,6 @@
 //!
 //! A message is sent before it is stored. So it may arrive twice.
 
-pub mod send;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,10 +17,11 @@ use rustls::ClientConfig;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::api::LocalHost;
+use crate::api::alerts::send::{Message, deliver};
 use crate::clock::wall_ms;
 use crate::peers::{self, Server};
 use crate::store::{Alerts, Cache, Entry, Key, TheCluster, Transaction, commit, row};
-use send::{Message, deliver};
 
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 const ANSWERS_WITHIN: Duration = Duration::from_secs(2);
@@ -35,6 +34,7 @@ pub struct Alerter {
     pub host: HostId,
     pub kv: Arc<dyn Kv>,
     pub cache: Cache,
+    pub local: Arc<dyn LocalHost>,
     pub leadership: watch::Receiver<bool>,
     pub tls: Arc<ClientConfig>,
 }
@@ -91,7 +91,7 @@ impl Alerter {
 
     async fn tell(&self, ways: &Alerts, begun: Vec<String>, over: Vec<String>) -> send::Delivered {
         let host = self.cache.read(|view| view.host_name(self.host));
-        let delivered = deliver(ways, Message { host, begun, over }).await;
+        let delivered = deliver(Arc::clone(&self.local), ways, Message { host, begun, over }).await;
         if !delivered.problem.is_empty() {
             tracing::warn!(problem = delivered.problem, "an alert has not arrived");
         }

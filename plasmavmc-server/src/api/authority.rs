@@ -1,14 +1,8 @@
-//! The part of a replacement of the cluster's key that every host answers: it takes the new authority, and says which
-//! one it uses.
-//!
-//! Must never: take an authority that the store does not name as the offered one.
+//! What has to wait while the key of the cluster is replaced.
 
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_identity::Authority;
-use plasmavmc_proto::node::{AuthorityRequest, AuthorityResponse};
 
-use super::{ApiError, ClusterError, Member};
-use crate::chain::chain;
+use super::ClusterError;
 use crate::store::{KeyStep, TheCluster};
 
 /// Refuses what would give the key of the cluster to a host, or its fingerprint to a user, while it is replaced.
@@ -21,31 +15,4 @@ pub fn refuse_meanwhile(view: &ClusterView) -> Result<(), ClusterError> {
         true => Err(ClusterError::KeyChangeUnderWay),
         false => Ok(()),
     }
-}
-
-pub async fn answer(place: &Member, request: &AuthorityRequest) -> Result<AuthorityResponse, ApiError> {
-    if !request.ca_key.is_empty() {
-        let offered = Authority::from_pem(&request.ca_certificate, &request.ca_key);
-        let offered = offered.map_err(|problem| ApiError::Field {
-            field: "ca_key".to_owned(),
-            problem: format!("is refused: {problem}"),
-        })?;
-        place.backend.catch_up().await?;
-        accept(place, offered)?;
-    }
-    Ok(AuthorityResponse {
-        shown: place.keys.shown().fingerprint().to_string(),
-    })
-}
-
-fn accept(place: &Member, offered: Authority) -> Result<(), ApiError> {
-    let fingerprint = offered.fingerprint().to_string();
-    // Locked before the store is looked at, so that an earlier offer never replaces a later one.
-    let mut held = place.keys.lock();
-    let change = place.backend.cache.read(|view| view.settings().key_change);
-    if !change.is_some_and(|change| change.step == KeyStep::Offered && change.authority == fingerprint) {
-        return Err(ApiError::Contended { tries: 1 });
-    }
-    held.accept(offered)
-        .map_err(|error| ApiError::CannotStoreKey(chain(&error)))
 }

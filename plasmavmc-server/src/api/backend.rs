@@ -66,7 +66,7 @@ pub struct Backend {
     consoles: Stock,
     connections: Stock,
     /// The client that calls.
-    client: Option<SocketAddr>,
+    pub client: Option<SocketAddr>,
     /// The VMs that the caller sees: all, unless [`Self::seen_by`] says otherwise.
     pub scope: Scope,
     /// `None`: the cluster itself.

@@ -5,16 +5,17 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use chainfire::kv::KvError;
 use plasmavmc_core::lifecycle::Rejection;
-use plasmavmc_types::{HostId, Invalid, Operation, OperationError, OperationId, OperationState, Role, Volume};
+use plasmavmc_types::{
+    HostId, Invalid, Operation, OperationError, OperationId, OperationState, PoolName, Role, Volume,
+};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
 use super::environments::EnvironmentError;
 use super::one_line::one_line;
-use crate::chain::chain;
-use crate::host_agent::images::PullError;
 use crate::store::{StoreError, WriteError};
 
 /// The longest sentence of an error, and the longest description of one field. They travel in headers, of which many
@@ -71,6 +72,11 @@ pub enum ApiError {
     Rejected(Rejection),
     #[error(transparent)]
     Failed(#[from] OperationError),
+    /// The refusal of the host that a call was forwarded to, with its encoded details.
+    #[error("{0}")]
+    Forwarded(OperationError, Bytes),
+    #[error("there is no pool {0}, or its host cannot be reached")]
+    PoolNotFound(PoolName),
     #[error("{}: {}", .0.title(), error_of(.0).map_or("it was cancelled", |error| &error.message))]
     OperationEnded(Box<Operation>),
     #[error("operation {operation} goes on ({step}): wait for its end")]
@@ -406,7 +412,8 @@ impl ApiError {
             ApiError::StaleGeneration { .. } => (Code::Aborted, "STALE_GENERATION"),
             ApiError::Rejected(rejection) => (code_of(rejection.code.number()), rejection.reason),
             ApiError::OperationEnded(operation) => row_of_ended(operation),
-            ApiError::Failed(error) => (code_of(error.code), &error.reason),
+            ApiError::PoolNotFound(_) => (Code::NotFound, "POOL_NOT_FOUND"),
+            ApiError::Failed(error) | ApiError::Forwarded(error, _) => (code_of(error.code), &error.reason),
             ApiError::StillUnderWay { .. } => (Code::DeadlineExceeded, "STILL_UNDER_WAY"),
             ApiError::Contended { .. } => (Code::Aborted, "CONTENDED"),
             ApiError::Kv(error) => kv_row(error),
@@ -539,6 +546,9 @@ impl From<ApiError> for Status {
             tracing::error!(%error, "a call failed that should not have");
         }
         let (code, reason) = error.row();
+        if let ApiError::Forwarded(refusal, details) = &error {
+            return Status::with_details(code, &refusal.message, details.clone());
+        }
         let mut details = ErrorDetails::with_error_info(
             reason,
             DOMAIN,
@@ -583,28 +593,18 @@ impl From<Rejection> for ApiError {
     }
 }
 
-impl From<PullError> for ApiError {
-    fn from(error: PullError) -> Self {
-        let (code, reason) = match &error {
-            PullError::NoPool(_) => (Code::NotFound, "POOL_NOT_FOUND"),
-            PullError::UnderWay(_) => (Code::Aborted, "UNDER_WAY"),
-            PullError::Size { .. } | PullError::Checksum { .. } => (Code::InvalidArgument, "WRONG_FILE"),
-            _ => (Code::Unavailable, "NOT_PULLED"),
-        };
-        let message = chain(&error);
-        ApiError::Pull { code, reason, message }
-    }
-}
-
 impl From<Status> for ApiError {
     fn from(status: Status) -> Self {
         let (code, message) = (status.code(), status.message().to_owned());
         match status.get_details_error_info() {
-            Some(info) => ApiError::Failed(OperationError {
-                code: code as u32,
-                reason: info.reason,
-                message,
-            }),
+            Some(info) => ApiError::Forwarded(
+                OperationError {
+                    code: code as u32,
+                    reason: info.reason,
+                    message,
+                },
+                Bytes::copy_from_slice(status.details()),
+            ),
             None => ApiError::Elsewhere { code, message },
         }
     }

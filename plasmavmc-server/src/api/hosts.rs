@@ -3,13 +3,15 @@
 use std::num::NonZeroU32;
 
 use plasmavmc_core::migration::{balance, drain};
+use plasmavmc_core::operations::plans;
 use plasmavmc_core::protection::{Fate, after_loss};
 use plasmavmc_core::view::{ClusterView, Heard, Stored, revision_of};
 use plasmavmc_core::visible;
+use plasmavmc_proto::api;
 use plasmavmc_proto::api::host_service_server::HostService;
 use plasmavmc_proto::api::prepare_host_shutdown_request::Vms;
 use plasmavmc_proto::api::{
-    self, ActivateHostRequest, DrainHostRequest, GetHostRequest, ListHostsRequest, ListHostsResponse,
+    ActivateHostRequest, DrainHostRequest, GetHostRequest, ListHostsRequest, ListHostsResponse,
     PrepareHostShutdownRequest,
 };
 use plasmavmc_types::{Checks, Departure, HostId, HostMode, HostRecord, Leaving, Session};
@@ -17,10 +19,9 @@ use tonic::{Request, Response, Status};
 
 use super::backend::Backend;
 use super::error::{ApiError, ClusterError};
-use super::workflows::calls;
-use super::{Api, find_host, show};
+use super::workflow_call::{Answer, Call};
+use super::{Api, LocalHost, find_host, show};
 use crate::clock::wall_ms;
-use crate::host_agent::LocalDeparture;
 use crate::store::{ClusterConfig, Key, TheCluster, Transaction};
 
 pub async fn list(backend: &Backend, stale: bool) -> Result<ListHostsResponse, ApiError> {
@@ -167,18 +168,12 @@ fn timeout_ms(asked: &PrepareHostShutdownRequest, checks: &mut Checks) -> u64 {
 }
 
 /// Makes the guests of this host power off, without the store.
-async fn shut_down_locally(
-    departure: Option<LocalDeparture>,
-    asked: &PrepareHostShutdownRequest,
-) -> Result<api::Host, Status> {
+async fn shut_down_locally(host: &dyn LocalHost, asked: &PrepareHostShutdownRequest) -> Result<api::Host, Status> {
     let mut checks = Checks::of("preparation of a shutdown");
     let within_ms = timeout_ms(asked, &mut checks);
     checks.require(asked.id.is_empty(), "id", || "must be empty with `local`".to_owned());
     checks.finish(()).map_err(ApiError::from)?;
-    let executing = match departure {
-        Some(departure) => departure.request(wall_ms() + within_ms).await,
-        None => Some(0),
-    };
+    let executing = host.power_off_guests(wall_ms() + within_ms).await;
     let executing = executing.ok_or_else(|| Status::unavailable("this server has not taken over its VMs yet"))?;
     Ok(api::Host {
         vms: executing.try_into().unwrap_or(u32::MAX),
@@ -324,7 +319,7 @@ impl HostService for Api {
     ) -> Result<Response<api::Host>, Status> {
         let (backend, asked) = (self.backend(&request)?, request.into_inner());
         Ok(Response::new(match asked.local {
-            true => shut_down_locally(self.place()?.departure.clone(), &asked).await?,
+            true => shut_down_locally(&*self.place()?.local, &asked).await?,
             false => prepare_shutdown(&backend, asked).await?,
         }))
     }
@@ -345,7 +340,7 @@ impl HostService for Api {
         &self,
         request: Request<api::BalanceHostsRequest>,
     ) -> Result<Response<api::Operation>, Status> {
-        calls::balance(self, request).await
+        begin_balance(self, request).await
     }
 
     async fn set_balancing(
@@ -357,4 +352,13 @@ impl HostService for Api {
             set_balancing(&self.backend(&request)?, moves_per_hour).await?,
         ))
     }
+}
+
+async fn begin_balance(api: &Api, request: Request<api::BalanceHostsRequest>) -> Answer {
+    let call = Call::new(api, "BalanceHosts", request, |it| (&mut it.request_id, &mut it.wait))?;
+    if call.backend.scope.is_limited() {
+        return Err(ApiError::NeedsFullView("balance the hosts").into());
+    }
+    call.begin(|items, view, heard| Ok(plans::balance(items, view, heard)))
+        .await
 }

@@ -1,40 +1,34 @@
 //! `plasmavmc.ImageService`.
 
-pub(super) mod create;
+pub mod create;
 
 use std::time::Duration;
 
 use plasmavmc_core::scope::Scope;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::volumes::drop_image;
+use plasmavmc_proto::api;
 use plasmavmc_proto::api::image_service_server::ImageService;
 use plasmavmc_proto::api::{
-    self, CreateImageRequest, DeleteImageRequest, DeleteImageResponse, ImageFormat, ImportImageRequest, ImportedFile,
-    ListImagesRequest, ListImagesResponse, ListOffersRequest, ListOffersResponse, PullImageRequest,
+    CreateImageRequest, DeleteImageRequest, DeleteImageResponse, ImportImageRequest, ListImagesRequest,
+    ListImagesResponse, ListOffersRequest, ListOffersResponse, PullImageRequest,
 };
-use plasmavmc_storage::fetch::Checksum;
-use plasmavmc_storage::import::SourceFormat;
-use plasmavmc_types::{
-    Address, Checks, DiskLocation, Image, ImageDigest, ImageName, Invalid, Operation, PoolName, Role, Task, UserName,
-};
+use plasmavmc_types::{DiskLocation, HostId, Image, ImageDigest, ImageName, Invalid, PoolName, Role, UserName};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::backend::Backend;
 use super::caller::Caller;
 use super::error::ApiError;
-use super::{Api, Member, operations};
+use super::{Api, Member};
 use crate::clock::wall_ms;
-use crate::host_agent::images::{Download, Images, Pull, PullError, Source};
-use crate::peers::ask;
+use crate::peers::Server;
 use crate::store::{Key, Transaction};
 
 /// The pool for images whose caller names none.
-pub(super) const USUAL_POOL: &str = "default";
+pub const USUAL_POOL: &str = "default";
 const MAX_FILE_NAME_BYTES: usize = 255;
-/// How long a client may be silent while it sends a file.
-const SENDS_WITHIN: Duration = Duration::from_secs(60);
 /// How long another server may take to begin a pull.
-const PEER_WITHIN: Duration = Duration::from_secs(10);
+const PEER_WITHIN: Duration = Duration::from_secs(20);
 
 pub(super) async fn list(backend: &Backend, stale: bool) -> Result<ListImagesResponse, ApiError> {
     if !stale {
@@ -74,110 +68,38 @@ fn shown(scope: &Scope, view: &ClusterView, image: &Image) -> api::Image {
     }
 }
 
-/// What a client says about an image, checked.
-struct Wanted {
-    image: ImageName,
-    pool: PoolName,
-    user: Option<UserName>,
-    sha256: Option<Checksum>,
-}
-
-impl Wanted {
-    fn read(name: &str, pool: &str, user: &str, sha256: &str) -> Result<Self, Invalid> {
-        let mut checks = Checks::of("image");
-        let image = checks.take("name", new_name(name));
-        let pool = if pool.is_empty() { USUAL_POOL } else { pool };
-        let pool = checks.take("pool", PoolName::new(pool));
-        let user = (!user.is_empty()).then(|| checks.take("user", UserName::new(user)));
-        let sha256 = (!sha256.is_empty()).then(|| {
-            let checksum = Checksum::try_from(sha256.to_owned());
-            checks.take(
-                "sha256",
-                checksum.map_err(|problem| Invalid::whole("checksum", problem)),
-            )
-        });
-        let read = image.zip(pool).map(|(image, pool)| Self {
-            image,
-            pool,
-            user: user.flatten(),
-            sha256: sha256.flatten(),
-        });
-        checks
-            .finish(read)?
-            .ok_or_else(|| Invalid::whole("image", "is incomplete"))
-    }
-}
-
-fn format_of(number: i32) -> Result<SourceFormat, ApiError> {
-    match ImageFormat::try_from(number) {
-        Ok(ImageFormat::Qcow2) => Ok(SourceFormat::Qcow2),
-        Ok(ImageFormat::Raw) => Ok(SourceFormat::Raw),
-        Ok(ImageFormat::Vmdk) => Ok(SourceFormat::Vmdk),
-        Ok(ImageFormat::Vhdx) => Ok(SourceFormat::Vhdx),
-        Ok(ImageFormat::Vdi) => Ok(SourceFormat::Vdi),
-        Ok(ImageFormat::Iso) => Ok(SourceFormat::Iso),
-        Err(_) => Err(ApiError::Field {
-            field: "format".to_owned(),
-            problem: format!("is {number}, which means nothing to this version"),
-        }),
-    }
-}
-
 /// Pulls an image on this host, or on one that has the pool.
 pub(super) async fn pull(
     place: &Member,
     backend: &Backend,
     request: PullImageRequest,
 ) -> Result<api::Operation, ApiError> {
-    place.backend.catch_up().await?;
-    let wanted = Wanted::read(&request.name, &request.pool, &request.user, &request.sha256)?;
-    if let Some(other) = backend.cache.read(|view| in_progress(view, &wanted.image).cloned())
-        && matches!(other.task, Task::PullImage { .. })
-    {
-        return operations::shown(backend, other.id);
-    }
-    match place.images.as_ref().filter(|images| images.has_pool(&wanted.pool)) {
-        Some(images) => {
-            let pull = pull_of(backend, images, wanted, &request)?;
-            begin(backend, images, pull).await
-        }
-        None => pull_elsewhere(place, &wanted.pool, backend.forwarded(request)).await,
-    }
-}
-
-/// The operation that pulls or creates an image of this name now.
-fn in_progress<'a>(view: &'a ClusterView, image: &ImageName) -> Option<&'a Operation> {
-    view.unfinished_operations()
-        .find(|operation| operation.task.image() == Some(image))
-}
-
-/// Begins a pull on this host. A repeated request joins the pull that is in progress.
-async fn begin(backend: &Backend, images: &Images, pull: Pull) -> Result<api::Operation, ApiError> {
-    let mut joined = None;
-    let begun = backend.engine.begin(|view, id| {
-        if let Some(other) = in_progress(view, &pull.image) {
-            joined = (other.task == pull.task() && !matches!(pull.source, Source::Sent { .. })).then_some(other.id);
-            return Err(PullError::UnderWay(pull.image.clone()).into());
-        }
-        let write = backend.admit(view, id, pull.task(), backend.host)?;
-        match &pull.source {
-            Source::Disk { original, .. } if view.revision_of(&Key::VmRecord(original.vm)) != original.revision => {
-                Err(ApiError::Contended { tries: 1 })
-            }
-            // The VM is still off.
-            Source::Disk { original, .. } => Ok(write.expect(Key::VmRecord(original.vm), original.revision)),
-            _ => Ok(write),
-        }
-    });
-    let id = match begun.await {
-        Ok(running) => {
-            let id = running.id;
-            backend.engine.spawn(images.clone().run(running, pull));
-            id
-        }
-        Err(error) => joined.ok_or(error)?,
+    backend.catch_up().await?;
+    let pool = PoolName::new(if request.pool.is_empty() {
+        USUAL_POOL
+    } else {
+        &request.pool
+    })?;
+    let host = if place.local.has_pool(&pool) {
+        backend.host
+    } else {
+        host_with(backend, &pool)?.1
     };
-    operations::shown(backend, id)
+    forward(place, host, |mut server| async move {
+        server.pull_image(backend.forwarded(request)).await
+    })
+    .await
+}
+
+async fn forward<F>(place: &Member, host: HostId, call: impl FnOnce(Server) -> F) -> Result<api::Operation, ApiError>
+where
+    F: Future<Output = Result<Response<api::Operation>, Status>> + Send,
+{
+    let name = place.backend.cache.read(|view| view.host_name(host));
+    place
+        .ask(host, None, PEER_WITHIN, call)
+        .await
+        .map_err(|status| ApiError::of_host(&name, status))
 }
 
 /// What pulling an image will bring, as far as it is known before.
@@ -207,72 +129,7 @@ impl Expected {
 /// Refuses what [`pull`] would refuse.
 pub(super) fn expected(place: &Member, role: Role, request: PullImageRequest) -> Result<Expected, ApiError> {
     refuse_url(role, &request.url)?;
-    let request = with_right_to_replace(role, request);
-    let wanted = Wanted::read(&request.name, &request.pool, &request.user, &request.sha256)?;
-    match place.images.as_ref().filter(|images| images.has_pool(&wanted.pool)) {
-        Some(images) => {
-            let pull = pull_of(&place.backend, images, wanted, &request)?;
-            Ok(Expected {
-                iso: pull.format == SourceFormat::Iso,
-                user: pull.user,
-            })
-        }
-        // The host that has the pool may know other publishers.
-        None => {
-            host_with(&place.backend, &wanted.pool)?;
-            Ok(Expected {
-                iso: format_of(request.format)? == SourceFormat::Iso,
-                user: wanted.user,
-            })
-        }
-    }
-}
-
-fn pull_of(backend: &Backend, images: &Images, wanted: Wanted, request: &PullImageRequest) -> Result<Pull, ApiError> {
-    let given = wanted.sha256;
-    Ok(match request.url.as_str() {
-        "" => {
-            let catalogue = images.catalogue();
-            let offer = catalogue.find(&wanted.image).ok_or_else(|| {
-                let nearest = catalogue.nearest(wanted.image.as_str()).into_iter();
-                ApiError::NoOffer {
-                    name: wanted.image.to_string(),
-                    nearest: nearest.map(ToString::to_string).collect(),
-                }
-            })?;
-            let is_other = |view: &ClusterView| is_from_elsewhere(view, &wanted.image, &offer.url);
-            if !request.replace && backend.cache.read(is_other) {
-                return Err(ApiError::NeedsAdmin(format!("replace image {}", wanted.image)));
-            }
-            Pull {
-                source: Source::Url(Download {
-                    url: offer.url.clone(),
-                    checksums: offer.checksums.clone(),
-                    checksum: given.or_else(|| offer.sha256.clone()),
-                }),
-                format: offer.format,
-                user: wanted.user.or_else(|| Some(offer.user.clone())),
-                replaces: request.replace,
-                image: wanted.image,
-                pool: wanted.pool,
-            }
-        }
-        url => {
-            refuse_taken(backend, images, &wanted.image, url, request.replace)?;
-            Pull {
-                source: Source::Url(Download {
-                    url: url.to_owned(),
-                    checksums: None,
-                    checksum: given,
-                }),
-                format: format_of(request.format)?,
-                user: wanted.user,
-                replaces: request.replace,
-                image: wanted.image,
-                pool: wanted.pool,
-            }
-        }
-    })
+    place.local.expected_image(&with_right_to_replace(role, request))
 }
 
 /// Lets admins replace any image with the one that a publisher offers under its name. Others only get newer versions of
@@ -286,7 +143,7 @@ fn with_right_to_replace(role: Role, mut request: PullImageRequest) -> PullImage
 
 /// An image that is replaced is deleted, which only an admin may do. That the new one has the same source proves
 /// nothing: the client says what the source of a file is.
-fn refuse_replacing(view: &ClusterView, role: Role, name: &str, replace: bool) -> Result<(), ApiError> {
+pub fn refuse_replacing(view: &ClusterView, role: Role, name: &str, replace: bool) -> Result<(), ApiError> {
     let is_known = || view.images.keys().any(|known| known.as_str() == name);
     match role < Role::Admin && (replace || is_known()) {
         true => Err(ApiError::NeedsAdmin(format!("replace image {name}"))),
@@ -302,7 +159,7 @@ pub(super) fn refuse_deleting(role: Role, name: &str) -> Result<(), ApiError> {
 }
 
 /// The name for a new image. The cluster would delete one that is named like the temporary image of a clone.
-fn new_name(name: &str) -> Result<ImageName, Invalid> {
+pub fn new_name(name: &str) -> Result<ImageName, Invalid> {
     let name = ImageName::new(name)?;
     match name.copied_by() {
         Some(_) => Err(Invalid::whole(
@@ -333,7 +190,7 @@ fn refuse_url(role: Role, url: &str) -> Result<(), ApiError> {
 
 /// The client names the file that it sends. `apply` and later pulls trust an image whose source is their address, so a
 /// name must not pass for one.
-fn refuse_file_name(name: &str) -> Result<(), ApiError> {
+pub fn refuse_file_name(name: &str) -> Result<(), ApiError> {
     if name.len() <= MAX_FILE_NAME_BYTES && !name.contains(|c: char| c == '/' || c.is_control()) {
         return Ok(());
     }
@@ -343,46 +200,12 @@ fn refuse_file_name(name: &str) -> Result<(), ApiError> {
     })
 }
 
-fn is_from_elsewhere(view: &ClusterView, name: &ImageName, source: &str) -> bool {
+pub fn is_from_elsewhere(view: &ClusterView, name: &ImageName, source: &str) -> bool {
     view.images.get(name).is_some_and(|known| known.value.source != source)
 }
 
-/// Refuses a name that means another image, now or for whoever pulls it by its name.
-fn refuse_taken(
-    backend: &Backend,
-    images: &Images,
-    name: &ImageName,
-    source: &str,
-    replace: bool,
-) -> Result<(), ApiError> {
-    let what = match backend.cache.read(|view| is_from_elsewhere(view, name, source)) {
-        true => "there is an image of that name from somewhere else",
-        false if images.catalogue().find(name).is_some() => "a publisher offers an image of that name",
-        false => return Ok(()),
-    };
-    match replace {
-        true => Ok(()),
-        false => Err(ApiError::ImageNameTaken {
-            name: name.to_string(),
-            what,
-        }),
-    }
-}
-
-async fn pull_elsewhere(
-    place: &Member,
-    pool: &PoolName,
-    request: Request<PullImageRequest>,
-) -> Result<api::Operation, ApiError> {
-    let (host, address) = host_with(&place.backend, pool)?;
-    let asked = ask(&place.tls.connects, &address, PEER_WITHIN, |mut server| async move {
-        server.pull_image(request).await
-    });
-    asked.await.map_err(|status| ApiError::of_host(&host, status))
-}
-
 /// A host that is alive and has the pool.
-fn host_with(backend: &Backend, pool: &PoolName) -> Result<(String, Address), ApiError> {
+pub fn host_with(backend: &Backend, pool: &PoolName) -> Result<(String, HostId), ApiError> {
     let found = backend.look(|view, heard| {
         let timings = view.timings();
         let hosts = view.hosts.iter().filter(|(id, _)| **id != backend.host);
@@ -390,65 +213,9 @@ fn host_with(backend: &Backend, pool: &PoolName) -> Result<(String, Address), Ap
         let (_, record, _) = hosts.find(|(id, _, heartbeat)| {
             heartbeat.value.facts.pools.contains(pool) && !heard.is_doubtful(**id, &timings)
         })?;
-        Some((record.value.name().to_string(), record.value.cluster_address()?.clone()))
+        Some((record.value.name().to_string(), record.value.id()))
     });
-    found.ok_or_else(|| PullError::NoPool(pool.clone()).into())
-}
-
-/// Receives the file of an image, and imports it.
-async fn import(
-    place: &Member,
-    backend: &Backend,
-    mut sent: Streaming<ImportImageRequest>,
-    role: Role,
-) -> Result<api::Operation, ApiError> {
-    let missing = || ApiError::Field {
-        field: "file".to_owned(),
-        problem: "is missing: the first message says what the file is".to_owned(),
-    };
-    let first = next(&mut sent).await?.ok_or_else(missing)?;
-    let file: ImportedFile = first.file.ok_or_else(missing)?;
-    refuse_file_name(&file.source)?;
-    place.backend.catch_up().await?;
-    let may_replace = |view: &ClusterView| refuse_replacing(view, role, &file.name, file.replace);
-    place.backend.cache.read(may_replace)?;
-    let wanted = Wanted::read(&file.name, &file.pool, &file.user, &file.sha256)?;
-    let images = place.images.as_ref().filter(|images| images.has_pool(&wanted.pool));
-    let Some(images) = images else {
-        let (host, _) = host_with(&place.backend, &wanted.pool)?;
-        return Err(ApiError::PoolElsewhere {
-            pool: wanted.pool.to_string(),
-            host,
-        });
-    };
-    refuse_taken(&place.backend, images, &wanted.image, &file.source, file.replace)?;
-    let format = format_of(file.format)?;
-    if backend.cache.read(|view| in_progress(view, &wanted.image).is_some()) {
-        return Err(PullError::UnderWay(wanted.image).into());
-    }
-    let mut upload = images.receive(&wanted.pool, file.file_bytes, wanted.sha256).await?;
-    upload.write(first.data).await?;
-    while let Some(message) = next(&mut sent).await? {
-        upload.write(message.data).await?;
-    }
-    let pull = Pull {
-        source: Source::Sent {
-            file: upload.finish().await?,
-            from: file.source,
-        },
-        format,
-        user: wanted.user,
-        replaces: file.replace,
-        image: wanted.image,
-        pool: wanted.pool,
-    };
-    begin(backend, images, pull).await
-}
-
-async fn next(sent: &mut Streaming<ImportImageRequest>) -> Result<Option<ImportImageRequest>, ApiError> {
-    let message = tokio::time::timeout(SENDS_WITHIN, sent.message()).await;
-    let message = message.map_err(|_| ApiError::RequestLate(SENDS_WITHIN))?;
-    Ok(message?)
+    found.ok_or_else(|| ApiError::PoolNotFound(pool.clone()))
 }
 
 pub(super) async fn delete(backend: &Backend, name: &str) -> Result<(), ApiError> {
@@ -473,17 +240,8 @@ impl ImageService for Api {
     }
 
     async fn list_offers(&self, _: Request<ListOffersRequest>) -> Result<Response<ListOffersResponse>, Status> {
-        let place = self.place()?;
-        let images = place.images.as_ref().ok_or(ApiError::Witness)?;
-        let offers = images.catalogue().offers().map(|offer| api::Offer {
-            name: offer.name.to_string(),
-            title: offer.title.clone(),
-            url: offer.url.clone(),
-            user: offer.user.to_string(),
-        });
-        Ok(Response::new(ListOffersResponse {
-            offers: offers.collect(),
-        }))
+        let offers = self.place()?.local.image_offers()?;
+        Ok(Response::new(ListOffersResponse { offers }))
     }
 
     async fn pull_image(&self, request: Request<PullImageRequest>) -> Result<Response<api::Operation>, Status> {
@@ -500,7 +258,10 @@ impl ImageService for Api {
     ) -> Result<Response<api::Operation>, Status> {
         let role = Caller::of(&request).role;
         Ok(Response::new(
-            import(&*self.place()?, &self.backend(&request)?, request.into_inner(), role).await?,
+            self.place()?
+                .local
+                .import_image(&self.backend(&request)?, role, request.into_inner())
+                .await?,
         ))
     }
 

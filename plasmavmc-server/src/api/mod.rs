@@ -22,20 +22,21 @@
 //! Must never: write without comparing the revision that the decision was based on, carry out a repeated request twice,
 //! or keep a caller waiting beyond its deadline.
 
-mod alerts;
+pub(crate) mod alerts;
 pub(crate) mod authority;
-mod backend;
+pub(crate) mod backend;
 pub(crate) mod caller;
-mod connect;
-mod console;
+pub(crate) mod connect;
+pub(crate) mod console;
 pub(crate) mod environments;
-mod error;
+pub(crate) mod error;
 mod events;
 pub(crate) mod exposed;
-mod guest;
+pub(crate) mod guest;
 mod history;
 pub(crate) mod hosts;
-mod images;
+pub(crate) mod images;
+mod local;
 mod logins;
 mod networks;
 mod numbers;
@@ -46,16 +47,21 @@ pub(crate) mod requests;
 mod seen;
 pub(crate) mod show;
 pub(crate) mod telemetry;
-mod upgrade;
+pub(crate) mod upgrade;
 mod users;
 pub(crate) mod vms;
-mod volumes;
+pub(crate) mod volumes;
+mod workflow_call;
 pub(crate) mod workflows;
 
+use crate::peers::{self, Server};
 use plasmavmc_types::Requester;
 use std::fmt;
+use std::net::SocketAddr;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::time::Duration;
+use tonic::{Response, Status};
 
 use chainfire::node::Node;
 use plasmavmc_core::view::ClusterView;
@@ -64,14 +70,11 @@ use plasmavmc_types::{Address, HostId, HostRecord};
 use tokio::sync::watch;
 use tonic::Request;
 
-use crate::host_agent::images::Images;
-use crate::host_agent::pool_volumes::PoolVolumes;
-use crate::host_agent::{ConsoleHub, Installer};
 use crate::store::CommitLatency;
 
 pub use backend::Backend;
-pub use console::NodeService;
 pub use error::{ApiError, BrowserError, ClusterError, DOMAIN, TokenError};
+pub use local::LocalHost;
 pub use networks::free_private;
 
 /// This server as a member of a cluster.
@@ -104,19 +107,9 @@ impl fmt::Debug for Member {
 pub struct MemberParts {
     pub backend: Backend,
     pub node: Node,
-    pub consoles: ConsoleHub,
-    pub installer: Installer,
-    /// `None` on a witness.
-    pub images: Option<Images>,
-    /// `None` on a witness.
-    pub volumes: Option<PoolVolumes>,
-    /// `None` on a witness.
-    pub departure: Option<crate::host_agent::LocalDeparture>,
-    /// `None` on a witness.
-    pub keepers: Option<crate::host_agent::Keepers>,
-    /// `None` on a witness.
-    pub disks: Option<crate::host_agent::disks::Disks>,
-    pub packages: crate::package::Packages,
+    /// The service Node of this host.
+    pub node_service: tonic::service::Routes,
+    pub local: Arc<dyn LocalHost>,
     pub commits: Arc<CommitLatency>,
     /// The keys of the cluster.
     pub keys: Arc<Keyring>,
@@ -129,6 +122,28 @@ impl Member {
     /// opposite order.
     pub fn authority(&self) -> String {
         self.keys.lock().shown().to_string()
+    }
+
+    /// Calls the service Node of a host, which may be this one, for a client.
+    pub async fn ask<T, F>(
+        &self,
+        host: HostId,
+        client: Option<SocketAddr>,
+        within: Duration,
+        call: impl FnOnce(Server) -> F,
+    ) -> Result<T, Status>
+    where
+        F: Future<Output = Result<Response<T>, Status>> + Send,
+    {
+        if host == self.backend.host {
+            return peers::ask_locally(&self.node_service, client, within, call).await;
+        }
+        let address = self
+            .backend
+            .cache
+            .read(|view| Some(peers::members(view).find(|(id, ..)| *id == host)?.2.clone()));
+        let address = address.ok_or_else(|| Status::unavailable("it has no address in the cluster"))?;
+        peers::ask(&self.tls.connects, &address, within, call).await
     }
 
     /// Where clients reach the servers, first this one.

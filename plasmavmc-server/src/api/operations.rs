@@ -6,17 +6,19 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use plasmavmc_core::operations::cancel;
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_proto::api;
 use plasmavmc_proto::api::operation_service_server::OperationService;
 use plasmavmc_proto::api::{
-    self, CancelOperationRequest, GetOperationRequest, ListOperationsRequest, ListOperationsResponse,
+    CancelOperationRequest, GetOperationRequest, ListOperationsRequest, ListOperationsResponse,
 };
-use plasmavmc_types::{Operation, OperationId, Role, WorkflowKind};
+use plasmavmc_types::{Operation, OperationId, OperationState, Role, WorkflowKind};
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{timeout, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::backend::Backend;
+use super::caller::Caller;
 use super::error::ApiError;
 use super::{Api, show};
 use crate::clock::wall_ms;
@@ -265,5 +267,36 @@ impl OperationService for Api {
         let backend = self.backend(&request)?.called_by(request.remote_addr());
         let changes = watch(backend, &request.get_ref().id).await?;
         Ok(Response::new(ReceiverStream::new(changes).boxed()))
+    }
+}
+
+/// Waits for the end of an operation, until the caller's deadline.
+pub(super) async fn wait_for_end(backend: &Backend, id: OperationId, caller: Caller) -> Result<Operation, ApiError> {
+    let ended = backend.wait_for(|view| match view.operations.get(&id) {
+        None => Some(Err(ApiError::OperationNotFound(id.to_string()))),
+        Some(stored) if stored.value.is_ended() => Some(Ok(stored.value.clone())),
+        Some(_) => None,
+    });
+    match timeout_at(caller.deadline, ended).await {
+        Ok(ended) => ended?,
+        Err(_) => {
+            let step = backend
+                .cache
+                .read(|view| view.operations.get(&id).map(|stored| stored.value.step.clone()));
+            let step = step.filter(|step| !step.is_empty());
+            Err(ApiError::StillUnderWay {
+                operation: id,
+                step: step.unwrap_or_else(|| "not begun yet".to_owned()),
+            })
+        }
+    }
+}
+
+/// Waits until an operation succeeds. If it ends otherwise, the waiting call fails with that error.
+pub(super) async fn wait_for_done(backend: &Backend, id: OperationId, caller: Caller) -> Result<Operation, ApiError> {
+    let operation = wait_for_end(backend, id, caller).await?;
+    match operation.state {
+        OperationState::Failed(_) | OperationState::Cancelled => Err(ApiError::OperationEnded(Box::new(operation))),
+        _ => Ok(operation),
     }
 }

@@ -8,21 +8,17 @@ use std::time::Duration;
 use futures::future::join_all;
 use plasmavmc_core::scope::Scope;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::volumes::{Owner, is_gone, owner_of};
-use plasmavmc_kvm::machine::Phase;
+use plasmavmc_core::volumes::{Owner, owner_of};
 use plasmavmc_proto::api::volume_service_server::VolumeService;
 use plasmavmc_proto::api::{
     DeleteVolumeRequest, DeleteVolumeResponse, ListVolumesRequest, ListVolumesResponse, PoolVolume,
 };
-use plasmavmc_types::{Address, Disk, PoolName, ShortName, VmId, Volume};
+use plasmavmc_types::{Address, PoolName, ShortName, VmId, Volume};
 use tonic::{Code, Request, Response, Status};
 
 use super::caller::scope_of;
 use super::error::ApiError;
 use super::{Api, Member, find_host};
-use crate::chain::chain;
-use crate::host_agent::images::PullError;
-use crate::host_agent::pool_volumes::{Found, VolumeError};
 use crate::peers::{ask, hosts};
 
 /// How long a host may take to look into its pools. It gives up on storage that hangs sooner.
@@ -55,7 +51,7 @@ async fn list(place: &Member, scope: &Scope, request: ListVolumesRequest) -> Res
     if !request.pool.is_empty() {
         let pool = PoolName::new(request.pool.as_str())?;
         if !backend.cache.read(|view| is_pool(view, &pool)) {
-            return Err(PullError::NoPool(pool).into());
+            return Err(ApiError::PoolNotFound(pool));
         }
     }
     let peers = backend.cache.read(|view| peers(view, &request.host))?;
@@ -134,43 +130,8 @@ fn describe(view: &ClusterView, volume: &mut PoolVolume) {
 }
 
 /// The volume with this file, and the VM that it was created for.
-fn named(pool: &str, file: &str) -> Option<(Volume, VmId)> {
+pub fn named(pool: &str, file: &str) -> Option<(Volume, VmId)> {
     Volume::of_file(&PoolName::new(pool).ok()?, file)
-}
-
-/// The disk with this volume that a VM on this host has now; empty: none.
-fn open_disk(place: &Member, volume: &Volume, vm: VmId) -> String {
-    let Ok(machine) = place.consoles.machine(vm) else {
-        return String::new();
-    };
-    let state = machine.state().borrow().clone();
-    let is_meant = |disk: &&Disk| disk.own_volume().as_ref() == Some(volume);
-    match state.spec.disks.iter().find(is_meant) {
-        Some(disk) if !matches!(state.phase, Phase::Gone(_)) => disk.name.to_string(),
-        _ => String::new(),
-    }
-}
-
-/// The volumes in the pools of this host.
-pub(super) async fn list_here(place: &Member, request: &ListVolumesRequest) -> Result<ListVolumesResponse, ApiError> {
-    let volumes = place.volumes.as_ref().ok_or(ApiError::Witness)?;
-    let pool = match request.pool.as_str() {
-        "" => None,
-        pool => Some(PoolName::new(pool)?),
-    };
-    let (found, missing) = volumes.list(pool.as_ref()).await;
-    let told = |found: Found| PoolVolume {
-        pool: found.volume.pool.to_string(),
-        name: found.volume.file_name(found.vm),
-        size_mb: found.size_bytes.map_or(0, |bytes| bytes.div_ceil(1 << 20)),
-        used_bytes: found.used_bytes,
-        disk: open_disk(place, &found.volume, found.vm),
-        ..PoolVolume::default()
-    };
-    Ok(ListVolumesResponse {
-        volumes: found.into_iter().map(told).collect(),
-        missing: missing.iter().map(|error| chain(error)).collect(),
-    })
 }
 
 async fn delete(place: &Member, request: DeleteVolumeRequest) -> Result<(), ApiError> {
@@ -215,50 +176,19 @@ fn outcome(
     }
 }
 
-fn not_found(request: &DeleteVolumeRequest, silent: Vec<String>) -> ApiError {
+pub fn not_found(request: &DeleteVolumeRequest, silent: Vec<String>) -> ApiError {
     let DeleteVolumeRequest { pool, name } = request;
     let volume = format!("{pool}/{name}");
     ApiError::VolumeNotFound { volume, silent }
 }
 
-/// Deletes a volume in a pool of this host.
-pub(super) async fn delete_here(place: &Member, request: &DeleteVolumeRequest) -> Result<(), ApiError> {
-    let volumes = place.volumes.as_ref().ok_or(ApiError::Witness)?;
-    let (volume, vm) = named(&request.pool, &request.name).ok_or_else(|| not_found(request, Vec::new()))?;
-    let failed = |error: VolumeError| {
-        let code = match error {
-            VolumeError::Used(_) => Code::FailedPrecondition,
-            _ => Code::Unavailable,
-        };
-        stays(&volume, code, chain(&error))
-    };
-    if !volumes.has_unused(&volume, vm).await.map_err(failed)? {
-        // Another host that shares the pool may have been quicker.
-        volumes.forget(volume, vm).await;
-        return Err(not_found(request, Vec::new()));
-    }
-    // The record is read after the file: a file is created only after the record of its VM.
-    place.backend.catch_up().await?;
-    let is_gone = place.backend.cache.read(|view| {
-        check_free(view, request)?;
-        Ok::<_, ApiError>(is_gone(view, vm))
-    })?;
-    if place.backend.cache.problems() > 0 {
-        let why = "its host cannot read all records, which a newer version has written: update its server first";
-        return Err(stays(&volume, Code::FailedPrecondition, why.to_owned()));
-    }
-    volumes.remove(&volume, vm, is_gone).await.map_err(failed)?;
-    volumes.forget(volume, vm).await;
-    Ok(())
-}
-
-fn stays(volume: &Volume, code: Code, why: String) -> ApiError {
+pub fn stays(volume: &Volume, code: Code, why: String) -> ApiError {
     let volume = volume.clone();
     ApiError::VolumeStays { volume, code, why }
 }
 
 /// Refuses to delete a volume that a VM has, and says which command removes it.
-fn check_free(view: &ClusterView, request: &DeleteVolumeRequest) -> Result<(), ApiError> {
+pub fn check_free(view: &ClusterView, request: &DeleteVolumeRequest) -> Result<(), ApiError> {
     let found = named(&request.pool, &request.name).or_else(|| disk_named(view, &request.pool, &request.name));
     let (volume, created_for) = found.ok_or_else(|| not_found(request, Vec::new()))?;
     let why = match owner_of(view, &volume, created_for) {
@@ -308,7 +238,7 @@ impl VolumeService for Api {
 
 #[cfg(test)]
 mod tests {
-    use plasmavmc_types::DiskLocation;
+    use plasmavmc_types::{Disk, DiskLocation};
 
     use super::*;
     use crate::store::samples::{label, record, vm_id};
@@ -388,7 +318,7 @@ mod tests {
         let silent = || Err(Status::unavailable("it is off"));
         let used = || Err(Status::failed_precondition("a QEMU has it open"));
         check(vec![absent(), Ok(DeleteVolumeResponse {}), silent()], None);
-        check(vec![absent()], Some((Code::NotFound, "there is no volume nas/root.7:")));
+        check(vec![absent()], Some((Code::NotFound, "there is no volume nas/root.7")));
         let unsure = (Code::FailedPrecondition, "others may have it (host h1: it is off)");
         check(vec![absent(), silent()], Some(unsure));
         check(vec![used()], Some((Code::FailedPrecondition, "a QEMU has it open")));

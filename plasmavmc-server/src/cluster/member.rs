@@ -22,7 +22,7 @@ use chainfire::raft::timing::Timing;
 use chainfire::service::{member_routes, only_http2, serve_connections};
 use chainfire::transport::{self, Accepts, BindError, Remote};
 use parking_lot::Mutex;
-use plasmavmc_identity::host_of;
+use plasmavmc_identity::{Keyring, host_of};
 use plasmavmc_kvm::machine::Host;
 use plasmavmc_proto::node::add_node;
 use plasmavmc_types::{HostId, Invalid, Task};
@@ -32,16 +32,19 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
+use tonic::service::Routes;
 
 use super::identity::{HostIdentity, IdentityError};
 use super::presence::Presence;
 use super::reach::Peers;
 use super::{leadership, rotate};
 use crate::alerts::Alerter;
-use crate::api::{ApiError, Backend, Member, MemberParts, NodeService, exposed, points, workflows};
+use crate::api::{ApiError, Backend, Member, MemberParts, exposed, workflows};
 use crate::config::{Config, PoolKind};
 use crate::control::{Controller, Others};
-use crate::host_agent::{AgentConfig, AgentParts, CapacityRule, HostAgent, Pool};
+use crate::host_agent::disks::Disks;
+use crate::host_agent::node::{self, HostParts, NodeService};
+use crate::host_agent::{AgentConfig, AgentParts, CapacityRule, HostAgent, Pool, jobs};
 use crate::package::Packages;
 use crate::store::{Cache, CommitLatency, KeepsNewer, TimedKv};
 use crate::task;
@@ -201,23 +204,20 @@ impl Starter {
         );
         let Presence { keys, tls, clients, .. } = joined.presence;
         let (members, accepted) = watch::channel(Some(Arc::clone(&tls.members)));
+        let host = self.host(&backend, &joined.node, &keys, agent.as_ref());
+        let service = Arc::new(NodeService::new(Arc::clone(&host)));
         let place = Arc::new(Member::from(MemberParts {
             backend,
             node: joined.node.clone(),
-            images: agent.as_ref().map(HostAgent::images),
-            volumes: agent.as_ref().map(HostAgent::volumes),
-            departure: agent.as_ref().map(HostAgent::departure),
-            keepers: agent.as_ref().map(HostAgent::keepers),
-            consoles: agent.as_ref().map(HostAgent::consoles).unwrap_or_default(),
-            installer: agent.as_ref().map(HostAgent::installer).unwrap_or_default(),
-            disks: agent.as_ref().map(HostAgent::disks),
-            packages: self.packages(),
+            node_service: add_node(Routes::default(), service.clone(), LARGEST_REQUEST),
+            local: host,
             commits: joined.commits,
             keys,
             tls,
         }));
         let rekeying = task::spawn(rotate::follow(Arc::clone(&place), [members, clients]));
         let alerter = Alerter {
+            local: Arc::clone(&place.local),
             host: place.backend.host,
             kv: Arc::clone(&place.backend.kv),
             cache: place.backend.cache.clone(),
@@ -227,10 +227,10 @@ impl Starter {
         task::spawn(stop_controller.clone().run_until_cancelled_owned(alerter.run()));
         let exposing = agent.as_ref().map(|agent| {
             let listen = self.config.server.listen.clone();
-            run_operations(&place);
+            run_operations(&place, agent.disks());
             exposed::keep_open(Arc::clone(&place), listen, agent.port_warnings())
         });
-        let (routes, accepts) = (cluster_port(&place), Accepts::Tls(accepted));
+        let (routes, accepts) = (cluster_port(&place, service), Accepts::Tls(accepted));
         let serving = serve_connections(joined.listener, accepts, routes, PEERS, joined.stop.clone());
         Ok(Running {
             place,
@@ -271,6 +271,22 @@ impl Starter {
             others,
             stop,
         )
+    }
+
+    fn host(&self, backend: &Backend, node: &Node, keys: &Arc<Keyring>, agent: Option<&HostAgent>) -> Arc<node::Host> {
+        Arc::new(node::Host::from(HostParts {
+            backend: backend.clone(),
+            node: node.clone(),
+            keys: Arc::clone(keys),
+            images: agent.map(HostAgent::images),
+            volumes: agent.map(HostAgent::volumes),
+            departure: agent.map(HostAgent::departure),
+            keepers: agent.map(HostAgent::keepers),
+            consoles: agent.map(HostAgent::consoles).unwrap_or_default(),
+            installer: agent.map(HostAgent::installer).unwrap_or_default(),
+            disks: agent.map(HostAgent::disks),
+            packages: self.packages(),
+        }))
     }
 
     fn packages(&self) -> Packages {
@@ -337,19 +353,18 @@ impl Running {
     }
 }
 
-fn run_operations(place: &Arc<Member>) {
+fn run_operations(place: &Arc<Member>, disks: Disks) {
     let engine = &place.backend.engine;
     let place = Arc::clone(place);
-    engine.spawn(points::schedule(Arc::clone(&place)));
+    engine.spawn(jobs::schedule(place.backend.clone()));
     engine.serve(move |running, operation| match operation.task {
         Task::Workflow(_) => task::boxed(workflows::run(Arc::clone(&place), running)),
-        task => task::boxed(points::run(points::DiskJob::new(&place, running), task)),
+        task => task::boxed(jobs::run(jobs::DiskJob::new(&place.backend, &disks, running), task)),
     });
 }
 
 /// What other servers of the cluster call.
-fn cluster_port(place: &Arc<Member>) -> axum::Router {
-    let service = Arc::new(NodeService::new(Arc::clone(place)));
+fn cluster_port(place: &Arc<Member>, service: Arc<NodeService>) -> axum::Router {
     add_node(member_routes(place.node.clone()), service, LARGEST_REQUEST)
         .into_axum_router()
         .layer(from_fn_with_state(Known::new(place), without_removed))

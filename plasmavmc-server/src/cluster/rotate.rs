@@ -17,13 +17,13 @@ use plasmavmc_core::rekey::{self, Act, Held};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_identity::Authority;
 use plasmavmc_proto::node::AuthorityRequest;
-use plasmavmc_types::{Address, HostId};
+use plasmavmc_types::HostId;
 use rustls::ServerConfig;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
-use crate::api::{ApiError, ClusterError, Member, authority};
+use crate::api::{ApiError, ClusterError, Member};
 use crate::chain::chain;
 use crate::peers;
 use crate::store::{ClusterConfig, Key, KeyChange, KeyStep, TheCluster, Transaction};
@@ -93,25 +93,20 @@ type Answer = (String, Result<String, Status>);
 
 /// Sends this to every host, also to witnesses.
 async fn ask_all(place: &Member, request: &AuthorityRequest) -> Vec<Answer> {
-    let members: Vec<(HostId, String, Address)> = place.backend.cache.read(|view| {
+    let members: Vec<(HostId, String)> = place.backend.cache.read(|view| {
         let members = peers::members(view);
-        members
-            .map(|(id, name, address)| (id, name.to_string(), address.clone()))
-            .collect()
+        members.map(|(id, name, _)| (id, name.to_string())).collect()
     });
-    let asked = members.into_iter().map(|(id, name, address)| async move {
-        let shown = ask(place, id, &address, request.clone()).await;
+    let asked = members.into_iter().map(|(id, name)| async move {
+        let shown = ask(place, id, request.clone()).await;
         (name, shown)
     });
     join_all(asked).await
 }
 
-async fn ask(place: &Member, host: HostId, address: &Address, request: AuthorityRequest) -> Result<String, Status> {
-    if host == place.backend.host {
-        return Ok(authority::answer(place, &request).await?.shown);
-    }
+async fn ask(place: &Member, host: HostId, request: AuthorityRequest) -> Result<String, Status> {
     let call = |mut server: peers::Server| async move { server.authority(request).await };
-    let answer = peers::ask(&place.tls.connects, address, ANSWERS_WITHIN, call).await?;
+    let answer = place.ask(host, None, ANSWERS_WITHIN, call).await?;
     Ok(answer.shown)
 }
 

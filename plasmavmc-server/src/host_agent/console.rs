@@ -21,6 +21,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use super::context::Machines;
 use crate::task;
 
 /// Timeout for guests that do not read their console.
@@ -48,8 +49,7 @@ pub enum ConsoleError {
 /// The consoles of this host's machines. Clones share the same state.
 #[derive(Debug, Clone, Default)]
 pub struct ConsoleHub {
-    /// The lock is held only for lookups and changes, never across an await.
-    machines: Arc<Mutex<BTreeMap<VmId, Machine>>>,
+    pub(super) machines: Machines,
     /// What the last check of a guest has found, if its agent answered.
     checks: Arc<Mutex<BTreeMap<VmId, Health>>>,
 }

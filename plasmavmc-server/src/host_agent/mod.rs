@@ -29,6 +29,7 @@
 
 mod claims;
 mod console;
+mod context;
 mod copies;
 mod departure;
 pub mod disks;
@@ -40,10 +41,12 @@ mod identity;
 pub mod images;
 mod installer;
 pub mod instance;
+pub mod jobs;
 mod lease;
 pub mod migration;
 mod named_files;
 mod networks;
+pub mod node;
 mod owners;
 pub mod pool_volumes;
 mod pools;
@@ -340,8 +343,8 @@ fn start_disks(parts: &AgentParts, provisioner: &Arc<Provisioner>, stop: &Cancel
     let disks = Disks {
         host: parts.host,
         store: Store::new(Arc::clone(&parts.kv), parts.cache.clone()),
-        provisioner: Arc::clone(provisioner),
-        machines: machines.clone(),
+        context: Arc::clone(&provisioner.disks),
+        machines: Arc::clone(&machines.machines),
         tls: Arc::clone(&parts.tls),
     };
     // It may end at any step, as the process may.
@@ -359,7 +362,7 @@ fn start_keepers(
         host: parts.host,
         kv: Arc::clone(&parts.kv),
         cache: parts.cache.clone(),
-        provisioner: Arc::clone(provisioner),
+        context: Arc::clone(&provisioner.disks),
         rights: rights.clone(),
         tls: Arc::clone(&parts.tls),
         stop: stop.clone(),

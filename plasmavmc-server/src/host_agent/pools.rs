@@ -317,6 +317,15 @@ pub fn remove_all(directory: &Path, vm: VmId) -> io::Result<()> {
     }
 }
 
+pub fn notes_name(vm: VmId) -> String {
+    format!(".copy.{vm}")
+}
+
+/// The directory with the notes of this host's copy, and with the monitors of its programs.
+pub fn notes_of(pools: &Pools, vm: VmId, spec: &VmSpec) -> Option<PathBuf> {
+    Some(pools.directory(spec.own_pools().first()?)?.join(notes_name(vm)))
+}
+
 #[cfg(test)]
 mod tests {
     use plasmavmc_types::{BackingImage, Cdrom, Disk, ShortName, VmName, VmSpecFields};

@@ -31,12 +31,13 @@ use plasmavmc_types::{
 
 use super::AgentConfig;
 use super::claims::{self, ClaimError, Claimant};
+use super::context::{DiskContext, StorageError, sentence};
 use super::files::HostFiles as NamedFiles;
 use super::identity::PoolError;
 use super::images::{CopyError, Images};
 use super::migration::MigrationError;
 use super::networks::{NetworkError, Networks};
-use super::pools::{self, Pools};
+use super::pools::Pools;
 use super::storage::{Silence, Storage};
 use super::turns::Turns;
 use super::volumes::{find_volumes, protect_bases, with_layers};
@@ -48,20 +49,19 @@ const FORGET_WITHIN: Duration = Duration::from_secs(2);
 /// Everything that is needed to start VMs on a host.
 #[derive(Debug)]
 pub struct Provisioner {
-    pub kvm: Arc<Host>,
+    pub disks: Arc<DiskContext>,
     pub config: AgentConfig,
-    pub(super) pools: Arc<Pools>,
-    files: NamedFiles,
-    /// Checked before any file of a VM is accessed.
-    pub storage: Storage,
-    pub(super) qemu_img: QemuImg,
     pub(super) uefi: UefiFirmwares,
     claimant: Arc<Claimant>,
     pub(super) networks: Networks,
-    pub(super) images: Images,
-    /// Shows which other VMs use a disk.
-    pub(super) cache: Cache,
-    pub turns: Turns,
+}
+
+impl std::ops::Deref for Provisioner {
+    type Target = DiskContext;
+
+    fn deref(&self) -> &DiskContext {
+        &self.disks
+    }
 }
 
 /// The parts of the host agent that prepare what VMs need.
@@ -200,6 +200,19 @@ fn may_pass(refused: &Refused) -> bool {
     )
 }
 
+impl From<StorageError> for StartError {
+    fn from(error: StorageError) -> Self {
+        match error {
+            StorageError::Refused(refusals) => Self::Refused(refusals),
+            StorageError::Copy(error) => error.into(),
+            StorageError::Pool(error) => error.into(),
+            StorageError::Image(error) => error.into(),
+            StorageError::Silent(error) => error.into(),
+            StorageError::Copies(why) => Self::Copies(why),
+        }
+    }
+}
+
 impl From<ImageError> for StartError {
     fn from(error: ImageError) -> Self {
         match error {
@@ -224,11 +237,6 @@ fn own_directories(kvm: &Host, config: &AgentConfig) -> Vec<PathBuf> {
     pools.chain([config.state.clone(), kvm.vms.clone()]).collect()
 }
 
-fn sentence(refusals: &[Refused]) -> String {
-    let texts: Vec<String> = refusals.iter().map(ToString::to_string).collect();
-    texts.join(" ")
-}
-
 impl Provisioner {
     pub async fn open(
         kvm: Arc<Host>,
@@ -244,27 +252,29 @@ impl Provisioner {
             images,
         } = parts;
         let qemu_img = QemuImg::find(config.qemu_img.as_deref()).await?;
-        Ok(Self {
+        let disks = DiskContext {
             files: NamedFiles {
                 allow: config.files.clone(),
                 never: own_directories(&kvm, &config),
             },
             pools,
             storage,
-            uefi: UefiFirmwares::installed(),
             kvm,
-            config,
             qemu_img,
-            claimant: Arc::new(claimant),
             cache,
             turns: Turns::default(),
-            networks,
             images,
+            storage_address: config.storage_address,
+            resync_mb: config.resync_mb,
+            backup_percent: config.backup_percent,
+        };
+        Ok(Self {
+            disks: Arc::new(disks),
+            config,
+            uefi: UefiFirmwares::installed(),
+            claimant: Arc::new(claimant),
+            networks,
         })
-    }
-
-    pub fn pools(&self) -> &Pools {
-        &self.pools
     }
 
     /// The accelerator that this host has for such a VM, with the reason.
@@ -314,8 +324,8 @@ impl Provisioner {
         find_volumes(start, &placed).await?;
         // Each call waits for some seconds.
         while let Err(error) = self.provide_isos(&start.spec).await {
-            if !matches!(error, StartError::Copy(CopyError::UnderWay { .. })) {
-                return Err(error);
+            if !matches!(error, StorageError::Copy(CopyError::UnderWay { .. })) {
+                return Err(error.into());
             }
         }
         for disk in &start.spec.disks {
@@ -388,24 +398,8 @@ impl Provisioner {
         })
     }
 
-    /// The paths of all volumes that the VM names. Fails if a file is not allowed or a pool is not mounted.
     pub(super) async fn place(&self, start: &Start) -> Result<Placed, StartError> {
-        let (pools, files, start) = (Arc::clone(&self.pools), self.files.clone(), start.clone());
-        let looked = tokio::task::spawn_blocking(move || {
-            pools.check(&start.spec)?;
-            let images = pools.place(start.id, &start.spec, &start.made);
-            let mut refusals = files.check(&start.spec);
-            refusals.extend(pools::links(&images));
-            match refusals.is_empty() {
-                true => Ok(images),
-                false => Err(StartError::Refused(refusals)),
-            }
-        });
-        let images = looked.await.map_err(|stopped| self.stopped("look at", stopped))??;
-        Ok(Placed {
-            images,
-            ..Placed::default()
-        })
+        Ok(self.disks.place(start.id, &start.spec, &start.made).await?)
     }
 
     pub(super) fn stopped(&self, what: &'static str, stopped: tokio::task::JoinError) -> StartError {

@@ -12,12 +12,8 @@ use plasmavmc_kvm::refused::{Reason, Refused};
 use plasmavmc_kvm::tpm::Tpm;
 use plasmavmc_types::VmId;
 
+use super::context::tpm_state_name;
 use super::prepare::{Provisioner, Start, StartError};
-
-/// It contains the id of the VM, like the names of its volumes, and is none of them.
-pub(super) fn state_name(vm: VmId) -> String {
-    format!("tpm.{vm}.state")
-}
 
 impl Provisioner {
     /// Starts the TPM for a QEMU. `None`: the VM has none.
@@ -44,12 +40,12 @@ impl Provisioner {
             return Err(StartError::Refused(vec![refused]));
         };
         // It stays in the pool in which it was created, while the VM has a disk there.
-        let name = state_name(start.id);
+        let name = tpm_state_name(start.id);
         let places: Vec<PathBuf> = own.iter().map(|(pool, _)| pool.join(&name)).collect();
         let earlier = self.pools.below(&start.made).into_iter();
         let earlier: Vec<PathBuf> = earlier.map(|pool| pool.directory.join(&name)).collect();
         let kept = kept_from.filter(|_| start.made.is_empty());
-        let kept = kept.map(|deleted| pool.join(state_name(deleted)));
+        let kept = kept.map(|deleted| pool.join(tpm_state_name(deleted)));
         let state = pool.join(name);
         let wanted = state.clone();
         let found = tokio::task::spawn_blocking(move || {

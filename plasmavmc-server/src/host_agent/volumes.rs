@@ -62,27 +62,6 @@ impl Provisioner {
         Ok(())
     }
 
-    /// Sees that the images of the cluster that the VM names are on this host.
-    pub(super) async fn provide_images(&self, spec: &VmSpec) -> Result<(), StartError> {
-        for disk in spec.disks.iter().filter(|disk| disk.has_cluster_image()) {
-            if let Some(DiskLocation::Volume { pool, volume }) = disk.backing.first().map(|image| &image.location) {
-                self.images.provide(pool, volume).await?;
-            }
-        }
-        self.provide_isos(spec).await
-    }
-
-    /// Sees that the discs in the VM's CD-ROM drives are on this host. Others are copied when a disk is made from them,
-    /// but a disc may be chosen long after the first start.
-    pub(super) async fn provide_isos(&self, spec: &VmSpec) -> Result<(), StartError> {
-        for cdrom in spec.cdroms.iter().filter(|cdrom| cdrom.iso.is_some()) {
-            if let Some(DiskLocation::Volume { pool, volume }) = &cdrom.image {
-                self.images.provide(pool, volume).await?;
-            }
-        }
-        Ok(())
-    }
-
     /// Grows the volumes of a stopped VM to their wanted sizes.
     pub(super) async fn grow_volumes(&self, spec: &VmSpec, placed: &Placed) -> Result<(), StartError> {
         let volumes = spec

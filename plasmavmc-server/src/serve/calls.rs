@@ -21,13 +21,12 @@ use tracing::Instrument;
 use uuid::Uuid;
 
 use super::access::{self, Needs, Side, browser};
-use super::arriving;
 use super::audit::{self, Audit, Field};
-use super::guests;
 use super::methods::{Method, Methods};
 use super::metrics::Metrics;
+use super::{arriving, guests};
 use crate::api::caller::{Identity, OnlyRead};
-use crate::api::{ApiError, BrowserError, MembershipWatch, member_of, telemetry};
+use crate::api::{ApiError, BrowserError, MembershipWatch, member_of};
 use crate::shares::Stock;
 
 /// Callers may send an id of their own, which then appears in the log.
@@ -220,7 +219,7 @@ pub async fn metrics(
     let mut text = store.render();
     if let Ok(place) = member_of(&calls.membership) {
         place.backend.look(|view, heard| calls.metrics.show(view, heard));
-        text = guests::render_after(&text, telemetry::all_here(&place));
+        text = guests::render_after(&text, place.local.all_telemetry());
     }
     let text = calls.metrics.render_after(&text);
     let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";

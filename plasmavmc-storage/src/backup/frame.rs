@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, Write};
 
-use plasmavmc_types::{Keep, Repository, ShortName, VmId};
+use plasmavmc_types::{Backup, Keep, Repository, ShortName, VmId};
 use serde::{Deserialize, Serialize};
 
 use super::BackupError;
@@ -56,29 +56,6 @@ pub struct NewBackup {
     pub sizes: BTreeMap<String, u64>,
     /// The backup from which blocks that have not changed are taken.
     pub parent: Option<String>,
-}
-
-/// A backup in a repository.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Backup {
-    pub id: String,
-    pub vm: VmId,
-    pub name: String,
-    pub plan: String,
-    pub consistency: String,
-    pub created_at_ms: u64,
-    /// Of all blocks that are not empty.
-    pub data_bytes: u64,
-    /// What it has added to the repository.
-    pub added_bytes: u64,
-}
-
-/// All of a backup but the content of its disks.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Saved {
-    pub backup: Backup,
-    pub sizes: BTreeMap<String, u64>,
-    pub files: BTreeMap<String, Vec<u8>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

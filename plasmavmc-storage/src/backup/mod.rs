@@ -7,5 +7,6 @@ mod frame;
 mod worker;
 
 pub use error::BackupError;
-pub use frame::{Backup, Frame, NewBackup, Request, Saved};
+pub use frame::{Frame, NewBackup, Request};
+pub use plasmavmc_types::{Backup, Saved};
 pub use worker::Worker;

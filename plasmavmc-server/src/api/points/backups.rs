@@ -1,150 +1,30 @@
-//! `plasmavmc.BackupService`, and the job that writes a backup.
-
-use std::time::Duration;
+//! `plasmavmc.BackupService`.
 
 use plasmavmc_core::problem::{BySubject, Problem};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::{backups, points, restored};
+use plasmavmc_proto::api;
 use plasmavmc_proto::api::backup_service_server::BackupService;
 use plasmavmc_proto::api::{
-    self, AddBackupTargetRequest, AddBackupTargetResponse, BackupSettings, CheckBackupTargetRequest,
-    ConfirmBackupKeyRequest, CreateBackupRequest, DeleteBackupPlanRequest, DeleteBackupRequest, DeleteBackupResponse,
-    GetBackupSettingsRequest, ListBackupStatesRequest, ListBackupStatesResponse, ListBackupsRequest,
-    ListBackupsResponse, Operation, RemoveBackupTargetRequest, RestoreBackupRequest, RestoreSettingsRequest,
-    RestoreSettingsResponse, TestBackupRequest, VmBackup,
+    AddBackupTargetRequest, AddBackupTargetResponse, BackupSettings, CheckBackupTargetRequest, ConfirmBackupKeyRequest,
+    CreateBackupRequest, DeleteBackupPlanRequest, DeleteBackupRequest, DeleteBackupResponse, GetBackupSettingsRequest,
+    ListBackupStatesRequest, ListBackupStatesResponse, ListBackupsRequest, ListBackupsResponse, Operation,
+    RemoveBackupTargetRequest, RestoreBackupRequest, RestoreSettingsRequest, RestoreSettingsResponse,
+    TestBackupRequest, VmBackup,
 };
-use plasmavmc_storage::backup::{Backup, Frame, NewBackup, Request as Ask, Worker};
-use plasmavmc_storage::content::{Reader, is_zero};
-use plasmavmc_types::{BackupState, DiskWork, LastBackup, RepositoryWork, ShortName, Task, VmId, VmRecord};
-use tokio::time::{Instant, sleep_until, timeout};
+use plasmavmc_types::{Backup, BackupState, DiskWork, RepositoryWork, ShortName, Task, VmId, VmRecord};
 use tonic::{Request, Response, Status};
 
-use super::jobs::{DiskJob, begin, begin_for};
-use super::{disks_of, mib, restore, settings, targets};
+use super::jobs::{begin, begin_for};
+use super::{restore, settings, targets};
 use crate::api::requests::Asked;
-use crate::api::{Api, ApiError, Backend};
+use crate::api::{Api, ApiError, Backend, LocalHost};
 use crate::clock::wall_ms;
-use crate::host_agent::disks::{DisksError, Sealed, SealedDisk};
 use crate::peers;
 use crate::store::Transaction;
 
 /// As restic shows ids.
 pub const SHORT_ID: usize = 8;
-/// How long a backup waits for a VM that starts or stops.
-const STEADY_WITHIN: Duration = Duration::from_secs(60);
-
-pub async fn write(job: &DiskJob, vm: VmId, target: &ShortName, plan: Option<&ShortName>) -> Result<String, ApiError> {
-    let (backend, disks) = (job.backend(), disks_of(&job.place)?);
-    let repository = targets::repository(backend, target)?;
-    let last = backend
-        .cache
-        .read(|view| points::of(view, vm).backups.remove(target)?.last);
-    job.step("seals its disks", 0);
-    // A plan may find a VM that has just been started. If it takes longer, the seal says so.
-    let _ = timeout(
-        STEADY_WITHIN,
-        backend.wait_for(|view| points::is_steady(view, vm).then_some(())),
-    )
-    .await;
-    let sealed = disks.seal(vm, job.id, false).await?;
-    let mut files = disks.small_files(vm, &sealed.spec).await?;
-    files.extend(backend.cache.read(|view| settings::files(view, vm, &sealed.spec))?);
-    let new = NewBackup {
-        vm,
-        name: sealed.spec.name.to_string(),
-        plan: plan.cloned(),
-        consistency: sealed.consistency.word().to_owned(),
-        created_at_ms: sealed.at_ms,
-        sizes: sealed
-            .disks
-            .iter()
-            .map(|(name, disk)| (name.clone(), disk.size_bytes))
-            .collect(),
-        parent: last.as_ref().map(|last| last.id.clone()),
-    };
-    job.step(format!("opens target {target}"), 0);
-    // A backup must not rely on data that pruning is about to delete.
-    backend.catch_up().await?;
-    backend
-        .wait_for(|view| (!backups::is_pruned(view, target)).then_some(()))
-        .await?;
-    let mut writer = Worker::start(&repository, Ask::Write(new)).await?;
-    let before = writer.sizes().await?;
-    let since = |name: &str, disk: &SealedDisk| {
-        backups::changes_since(last.as_ref()?, &disk.disk, disk.size_bytes, before.get(name).copied())
-    };
-    let readers = disks.read(&sealed, since).await?;
-    let read_bytes = readers.iter().map(|(_, reader, _)| reader.left_bytes()).sum();
-    job.step(format!("sends its disks to {target}"), read_bytes);
-    for (name, data) in files {
-        writer.send(&Frame::File(name), &data).await?;
-    }
-    for (name, reader, is_incremental) in readers {
-        writer.send(&Frame::Disk { name, is_incremental }, &[]).await?;
-        send_blocks(job, reader, &mut writer).await?;
-    }
-    let backup = writer.finish().await?;
-    let volume = |(name, disk): (&String, &SealedDisk)| Some((name.clone(), disk.disk.own_volume()?));
-    let last = LastBackup {
-        id: backup.id.clone(),
-        created_at_ms: backup.created_at_ms,
-        job: job.id,
-        volumes: sealed.disks.iter().filter_map(volume).collect(),
-    };
-    job.commit(|view| {
-        Ok(edit_state(view, vm, target, |state| {
-            note_success(view, state, &last, plan)
-        }))
-    })
-    .await?;
-    expire(job, vm, target, plan).await?;
-    let problem = backend
-        .cache
-        .read(|view| Some(view.backup_targets.get(target)?.value.problem.clone()));
-    Ok(summary(&backup, read_bytes, &sealed, problem.unwrap_or_default()))
-}
-
-fn note_success(view: &ClusterView, state: &mut BackupState, last: &LastBackup, plan: Option<&ShortName>) {
-    (state.last, state.failure) = (Some(last.clone()), None);
-    let planned = &mut state.planned_at_ms;
-    planned.extend(plan.map(|plan| (plan.clone(), last.created_at_ms)));
-    planned.retain(|plan, _| view.backup_plans.contains_key(plan));
-}
-
-/// `problem` is that of the target.
-fn summary(backup: &Backup, read_bytes: u64, sealed: &Sealed, problem: String) -> String {
-    let (id, added) = (&backup.id[..SHORT_ID], mib(backup.added_bytes));
-    let mut told = vec![format!("backup {id}: {} read, {added} added", mib(read_bytes))];
-    told.push(sealed.consistency.sentence().to_owned());
-    let others = sealed
-        .spec
-        .disks
-        .iter()
-        .filter(|disk| !sealed.disks.contains_key(disk.name.as_str()));
-    told.extend(others.map(|disk| format!("disk {} is left out", disk.name)));
-    if !problem.is_empty() {
-        told.push(format!("it may not be restorable, because of the target: {problem}"));
-    }
-    told.join("; ")
-}
-
-/// Runs at full speed while the guests of this host leave their disks alone.
-async fn send_blocks(job: &DiskJob, mut reader: Reader, writer: &mut Worker) -> Result<(), ApiError> {
-    let disks = disks_of(&job.place)?;
-    let (mut began, mut used_bytes) = (Instant::now(), disks.guests_storage_bytes());
-    while let Some((start, block)) = reader.next().await.map_err(DisksError::from)? {
-        let next_at = began + backups::time_for_block(began.elapsed(), disks.backup_percent());
-        let data: &[u8] = if is_zero(&block) { &[] } else { &block };
-        writer.send(&Frame::Block(start), data).await?;
-        job.advance(block.len());
-        let before = std::mem::replace(&mut used_bytes, disks.guests_storage_bytes());
-        if used_bytes != before {
-            sleep_until(next_at).await;
-        }
-        began = Instant::now();
-    }
-    Ok(())
-}
 
 /// Changes nothing if the VM is deleted.
 pub fn edit_state(
@@ -159,33 +39,11 @@ pub fn edit_state(
     .unwrap_or_default()
 }
 
-async fn expire(job: &DiskJob, vm: VmId, target: &ShortName, plan: Option<&ShortName>) -> Result<(), ApiError> {
-    let wanted = job.backend().cache.read(|view| {
-        let (plan, target) = (plan?.clone(), &view.backup_targets.get(target)?.value);
-        let keep = view
-            .backup_plans
-            .get(&plan)
-            .filter(|_| !target.is_append_only)?
-            .value
-            .keep;
-        Some((target.repository.clone(), Ask::Expire { vm, plan, keep }))
-    });
-    let Some((repository, request)) = wanted else {
-        return Ok(());
-    };
-    job.step("deletes the backups that its plan no longer keeps", 0);
-    let expired = async { Worker::start(&repository, request).await?.done().await };
-    expired.await.map_err(|error| {
-        let message = format!("the backup was made, but older ones were not deleted: {error}");
-        super::refused(plasmavmc_core::code::Code::FailedPrecondition, "NOT_EXPIRED", message)
-    })
-}
-
 /// The backups in a target, oldest first.
-pub async fn list(backend: &Backend, target: &str) -> Result<(ShortName, Vec<Backup>), ApiError> {
+pub async fn list(host: &dyn LocalHost, backend: &Backend, target: &str) -> Result<(ShortName, Vec<Backup>), ApiError> {
     backend.catch_up().await?;
     let (name, target) = backend.cache.read(|view| targets::find(view, target))?;
-    let mut backups = Worker::start(&target.repository, Ask::List).await?.backups().await?;
+    let mut backups = host.list_backups(&target.repository).await?;
     for backup in &mut backups {
         backup.vm = backend.cache.read(|view| restored::current_id(view, backup.vm));
     }
@@ -251,7 +109,7 @@ impl BackupService for Api {
         request: Request<AddBackupTargetRequest>,
     ) -> Result<Response<AddBackupTargetResponse>, Status> {
         Ok(Response::new(
-            targets::add(&self.backend(&request)?, request.into_inner()).await?,
+            targets::add(&*self.place()?.local, &self.backend(&request)?, request.into_inner()).await?,
         ))
     }
 
@@ -356,7 +214,7 @@ impl BackupService for Api {
         request: Request<ListBackupsRequest>,
     ) -> Result<Response<ListBackupsResponse>, Status> {
         let (backend, request) = (self.backend(&request)?, request.into_inner());
-        let (target, mut backups) = list(&backend, &request.target).await?;
+        let (target, mut backups) = list(&*self.place()?.local, &backend, &request.target).await?;
         backend.cache.read(|view| {
             let id = request.id.as_str();
             let known = backend.find_vm(view, id).ok();
@@ -389,16 +247,10 @@ impl BackupService for Api {
         request: Request<DeleteBackupRequest>,
     ) -> Result<Response<DeleteBackupResponse>, Status> {
         let (backend, request) = (self.backend(&request)?, request.into_inner());
-        let (target, saved) = restore::describe(&backend, &request.target, &request.id).await?;
+        let (target, saved) = restore::describe(&*self.place()?.local, &backend, &request.target, &request.id).await?;
         let (vm, id) = (saved.backup.vm, saved.backup.id);
         let repository = targets::repository(&backend, &target)?;
-        let deleted = async {
-            Worker::start(&repository, Ask::Delete { id: id.clone() })
-                .await?
-                .done()
-                .await
-        };
-        deleted.await.map_err(ApiError::from)?;
+        self.place()?.local.delete_backup(&repository, id.clone()).await?;
         let forget = |state: &mut BackupState| {
             state.last.take_if(|last| last.id == id);
             state.booted.take_if(|booted| booted.id == id);
@@ -424,7 +276,7 @@ impl BackupService for Api {
 
     async fn restore_backup(&self, request: Request<RestoreBackupRequest>) -> Result<Response<Operation>, Status> {
         Ok(Response::new(
-            restore::begin(&self.backend(&request)?, request.into_inner()).await?,
+            restore::begin(&*self.place()?.local, &self.backend(&request)?, request.into_inner()).await?,
         ))
     }
 
@@ -433,7 +285,7 @@ impl BackupService for Api {
         request: Request<RestoreSettingsRequest>,
     ) -> Result<Response<RestoreSettingsResponse>, Status> {
         Ok(Response::new(
-            settings::restore(&self.backend(&request)?, &request.get_ref().name).await?,
+            settings::restore(&*self.place()?.local, &self.backend(&request)?, &request.get_ref().name).await?,
         ))
     }
 }

@@ -4,19 +4,18 @@
 
 use std::collections::BTreeMap;
 
-use plasmavmc_core::backups;
 use plasmavmc_core::code::Code;
-use plasmavmc_core::restored::{self, Purpose};
+use plasmavmc_core::restored::Purpose;
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::{backups, restored};
 use plasmavmc_proto::api::{MissingVm, RestoreSettingsResponse};
-use plasmavmc_storage::backup::{BackupError, Saved};
-use plasmavmc_types::{Network, PowerWanted, VmId, VmRecord, VmSpec};
+use plasmavmc_types::{Network, PowerWanted, Saved, VmId, VmRecord, VmSpec};
 use serde_json::Value;
 
 use super::backups::list;
 use super::refused;
 use super::restore::{describe, new_record};
-use crate::api::{ApiError, Backend};
+use crate::api::{ApiError, Backend, LocalHost};
 use crate::store::{Entry, Key, TheCluster, Transaction};
 
 const VM: &str = "vm.json";
@@ -59,17 +58,27 @@ pub fn files(view: &ClusterView, vm: VmId, spec: &VmSpec) -> Result<[(String, Ve
     ])
 }
 
-fn parsed<T: serde::de::DeserializeOwned>(saved: &Saved, file: &str) -> Result<T, BackupError> {
+fn parsed<T: serde::de::DeserializeOwned>(saved: &Saved, file: &str) -> Result<T, ApiError> {
     let bytes = saved.files.get(file).map(Vec::as_slice).unwrap_or_default();
-    serde_json::from_slice(bytes).map_err(|error| BackupError::Damaged(format!("{file}: {error}")))
+    serde_json::from_slice(bytes).map_err(|error| {
+        refused(
+            Code::FailedPrecondition,
+            "REPOSITORY_DAMAGED",
+            format!("{file}: {error}"),
+        )
+    })
 }
 
-pub fn record_in(saved: &Saved) -> Result<VmRecord, BackupError> {
+pub fn record_in(saved: &Saved) -> Result<VmRecord, ApiError> {
     parsed(saved, VM)
 }
 
-pub async fn restore(backend: &Backend, target: &str) -> Result<RestoreSettingsResponse, ApiError> {
-    let (target, all) = list(backend, target).await?;
+pub async fn restore(
+    host: &dyn LocalHost,
+    backend: &Backend,
+    target: &str,
+) -> Result<RestoreSettingsResponse, ApiError> {
+    let (target, all) = list(host, backend, target).await?;
     let none = || {
         refused(
             Code::NotFound,
@@ -77,7 +86,7 @@ pub async fn restore(backend: &Backend, target: &str) -> Result<RestoreSettingsR
             format!("target {target} has no backup"),
         )
     };
-    let (_, saved) = describe(backend, target.as_str(), &all.last().ok_or_else(none)?.id).await?;
+    let (_, saved) = describe(host, backend, target.as_str(), &all.last().ok_or_else(none)?.id).await?;
     let (mut entries, mut answer) = (Vec::new(), RestoreSettingsResponse::default());
     for (key, value) in parsed::<BTreeMap<String, Value>>(&saved, CLUSTER)? {
         match Key::parse(key.as_bytes()).and_then(|key| key.decode(value.to_string().as_bytes()).ok()) {

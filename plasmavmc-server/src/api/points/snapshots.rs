@@ -1,84 +1,28 @@
-//! `plasmavmc.SnapshotService`, and its jobs.
+//! `plasmavmc.SnapshotService`.
 
 use std::time::Duration;
 
 use futures::future::join_all;
 use plasmavmc_core::points;
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_proto::api;
 use plasmavmc_proto::api::snapshot_service_server::SnapshotService;
 use plasmavmc_proto::api::{
-    self, CreateSnapshotRequest, DeleteSnapshotRequest, DeleteSnapshotResponse, ListSnapshotsRequest,
-    ListSnapshotsResponse, Operation, RevertSnapshotRequest,
+    CreateSnapshotRequest, DeleteSnapshotRequest, DeleteSnapshotResponse, ListSnapshotsRequest, ListSnapshotsResponse,
+    Operation, RevertSnapshotRequest,
 };
 use plasmavmc_proto::node::LayersRequest;
 use plasmavmc_types::{Consistency, DiskWork, ReplacedDisks, RestorePoints, ShortName, Snapshot, VmId};
 use tonic::{Request, Response, Status};
 
-use super::jobs::{DiskJob, begin_for};
-use super::restore::replace_disks;
-use super::{disks_of, name_in};
+use super::jobs::begin_for;
+use super::name_in;
 use crate::api::requests::Asked;
 use crate::api::{Api, ApiError, Member};
 use crate::peers;
 
 const MAX_DESCRIPTION_BYTES: usize = 500;
 const HOST_WITHIN: Duration = Duration::from_secs(3);
-
-pub async fn take(job: &DiskJob, vm: VmId, name: &ShortName, description: &str) -> Result<String, ApiError> {
-    job.step("seals its disks", 0);
-    let sealed = disks_of(&job.place)?.seal(vm, job.id, true).await?;
-    let snapshot = Snapshot {
-        name: name.clone(),
-        description: description.to_owned(),
-        job: job.id,
-        created_at_ms: sealed.at_ms,
-        consistency: sealed.consistency,
-        volumes: sealed
-            .disks
-            .values()
-            .filter_map(|sealed| sealed.disk.own_volume())
-            .collect(),
-        on_replicas: sealed.on_replicas,
-        hosts: [job.backend().host].into(),
-    };
-    let add = |view: &ClusterView| {
-        // A migration that has begun since may not have taken the new layers along.
-        let home = disks_of(&job.place)?.at_home(view, vm)?;
-        Ok(home.edit(|points| points.snapshots.push(snapshot.clone())))
-    };
-    job.commit(add).await?;
-    let mut told = vec![sealed.consistency.sentence().to_owned()];
-    if sealed.spec.is_replicated() && !sealed.on_replicas {
-        told.push("no replica was in sync, so only this host has the snapshot".to_owned());
-    }
-    let others = sealed
-        .spec
-        .written_disks()
-        .filter(|disk| !sealed.disks.contains_key(disk.name.as_str()));
-    told.extend(others.map(|disk| format!("disk {} is left out", disk.name)));
-    Ok(told.join("; "))
-}
-
-pub async fn revert(job: &DiskJob, vm: VmId, name: &ShortName) -> Result<String, ApiError> {
-    if let Some(replaced) = job.backend().cache.read(|view| points::replaced(view, vm, name)) {
-        disks_of(&job.place)?.stage_undo(vm, job.id, &replaced).await?;
-        return replace_disks(job, vm, move |_| Ok(replaced.snapshots.clone())).await;
-    }
-    let (_, snapshot) = job.backend().cache.read(|view| points::find(view, vm, name))?;
-    let newer = disks_of(&job.place)?.stage_revert(vm, job.id, &snapshot).await?;
-    // It may be deleted at any time.
-    let name = name.clone();
-    let up_to_it = move |view: &ClusterView| {
-        let mut snapshots = points::of(view, vm).snapshots;
-        snapshots.truncate(points::find(view, vm, &name)?.0 + 1);
-        Ok(snapshots)
-    };
-    let started = replace_disks(job, vm, up_to_it).await?;
-    let newer = newer
-        .iter()
-        .map(|disk| format!("disk {disk} is newer than the snapshot, and stays as it is"));
-    Ok(std::iter::once(started).chain(newer).collect::<Vec<_>>().join("; "))
-}
 
 fn as_snapshot(replaced: &ReplacedDisks) -> Option<Snapshot> {
     Some(Snapshot {

@@ -6,16 +6,15 @@ use std::num::{NonZeroU32, NonZeroU64};
 use plasmavmc_core::code::Code;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::{backups, points};
-use plasmavmc_proto::api::{self, AddBackupTargetRequest, AddBackupTargetResponse, BackupSettings};
-use plasmavmc_storage::backup::{BackupError, Request, Worker};
+use plasmavmc_proto::api;
+use plasmavmc_proto::api::{AddBackupTargetRequest, AddBackupTargetResponse, BackupSettings};
 use plasmavmc_types::{
-    BackupPlan, BackupTarget, Checks, Keep, LabelKey, LabelValue, Repository, RepositoryWork, ShortName, VmId, VmName,
+    BackupPlan, BackupTarget, Checks, Keep, LabelKey, LabelValue, Repository, ShortName, VmId, VmName,
 };
 use rand::distr::{Alphanumeric, SampleString};
 
-use super::jobs::DiskJob;
 use super::{name_in, refused};
-use crate::api::{ApiError, Backend};
+use crate::api::{ApiError, Backend, LocalHost};
 use crate::clock::{utc_offset_s, wall_ms};
 use crate::store::{Entry, Key, Transaction};
 
@@ -91,7 +90,11 @@ pub fn settings(view: &ClusterView) -> BackupSettings {
     }
 }
 
-pub async fn add(backend: &Backend, request: AddBackupTargetRequest) -> Result<AddBackupTargetResponse, ApiError> {
+pub async fn add(
+    host: &dyn LocalHost,
+    backend: &Backend,
+    request: AddBackupTargetRequest,
+) -> Result<AddBackupTargetResponse, ApiError> {
     let (name, is_given) = (name_in("name", &request.name)?, !request.key.is_empty());
     let repository = Repository {
         url: request.url,
@@ -113,18 +116,7 @@ pub async fn add(backend: &Backend, request: AddBackupTargetRequest) -> Result<A
     };
     backend.catch_up().await?;
     let is_new = backend.cache.read(check)?.is_none();
-    // Somebody who has a key means a repository that exists. A typing error must not create an empty one.
-    let mut opened = Worker::start(&repository, if is_given { Request::List } else { Request::Create }).await?;
-    match opened.receive().await {
-        Err(BackupError::WrongKey) if !is_given => {
-            let message = format!(
-                "there is a repository at {} already: give its key",
-                repository.shown_url()
-            );
-            return Err(refused(Code::FailedPrecondition, "WRONG_KEY", message));
-        }
-        opened => drop(opened?),
-    }
+    open_or_create(host, &repository, is_given).await?;
     let stale = |view: &ClusterView| -> Vec<VmId> {
         let vms = view.vms.keys().copied();
         vms.filter(|vm| is_new && points::of(view, *vm).backups.contains_key(&name))
@@ -155,13 +147,36 @@ pub async fn add(backend: &Backend, request: AddBackupTargetRequest) -> Result<A
     })
 }
 
+async fn open_or_create(host: &dyn LocalHost, repository: &Repository, has_key: bool) -> Result<(), ApiError> {
+    // Somebody who has a key means a repository that exists. A typing error must not create an empty one.
+    let opened = if has_key {
+        host.list_backups(repository).await.map(drop)
+    } else {
+        host.create_repository(repository).await
+    };
+    match opened {
+        Err(ApiError::Rejected(rejection)) if rejection.reason == "WRONG_KEY" && !has_key => {
+            let message = format!(
+                "there is a repository at {} already: give its key",
+                repository.shown_url()
+            );
+            Err(refused(Code::FailedPrecondition, "WRONG_KEY", message))
+        }
+        opened => opened,
+    }
+}
+
 pub fn confirm(view: &ClusterView, name: &str, key: &str) -> Result<Transaction, ApiError> {
     let (name, target) = find(view, name)?;
     match target.repository.key == key {
         true => Ok(backups::edit_target(view, &name, Transaction::new(), |target| {
             target.is_key_confirmed = true
         })),
-        false => Err(BackupError::WrongKey.into()),
+        false => Err(refused(
+            Code::FailedPrecondition,
+            "WRONG_KEY",
+            "the key does not open the repository".to_owned(),
+        )),
     }
 }
 
@@ -273,40 +288,4 @@ pub fn delete_plan(view: &ClusterView, name: &str) -> Result<Transaction, ApiErr
         true => Ok(delete(view, Key::BackupPlan(name))),
         false => Err(refused(Code::NotFound, "PLAN_NOT_FOUND", message)),
     }
-}
-
-pub async fn maintain(job: &DiskJob, target: &ShortName, work: RepositoryWork) -> Result<String, ApiError> {
-    let (request, step, done, word) = match work {
-        RepositoryWork::Prune => (Request::Prune, "frees space", "its space is freed", "its pruning"),
-        RepositoryWork::Check { reads_data } => {
-            let (done, word) = match reads_data {
-                true => ("it has no errors", "its "),
-                false => ("its lists have no errors; the data was not read", "its check"),
-            };
-            (Request::Check { reads_data }, "checks it", done, word)
-        }
-        RepositoryWork::WeeklyCheck => {
-            let (part, parts) = (backups::part_to_check(wall_ms()), backups::CHECK_PARTS);
-            let done = "its lists, and the part of its data that was read, have no errors";
-            (Request::CheckPart { part, parts }, "checks it", done, "its check")
-        }
-    };
-    job.step(step, 0);
-    job.backend().catch_up().await?;
-    if work == RepositoryWork::Prune && job.backend().cache.read(|view| backups::is_written(view, target)) {
-        return Ok("it is put off, because a backup has begun".to_owned());
-    }
-    Worker::start(&repository(job.backend(), target)?, request)
-        .await?
-        .done()
-        .await?;
-    // Only a check that reads as much shows that the damage is gone which a check has found.
-    let clear = |target: &mut BackupTarget| {
-        if target.problem.starts_with(word) {
-            target.problem.clear();
-        }
-    };
-    job.commit(|view| Ok(backups::edit_target(view, target, Transaction::new(), clear)))
-        .await?;
-    Ok(done.to_owned())
 }

@@ -44,7 +44,7 @@ async fn what_has_not_begun_is_called_off() {
     assert_eq!(again, asked);
     // A caller that waits for the operation learns of its end.
     let id = plasmavmc_types::OperationId::from_uuid(open[0].id.parse().unwrap());
-    let waits = crate::api::vms::wait_for_done(&cluster.backend, id, patient());
+    let waits = crate::api::operations::wait_for_done(&cluster.backend, id, patient());
     let controls = async { cluster.controller(true) };
     let (waited, controller) = tokio::join!(waits, controls);
     check(waited, Code::Aborted, "OPERATION_CANCELLED", "cancelled");

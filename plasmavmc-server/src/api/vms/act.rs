@@ -14,10 +14,10 @@ use plasmavmc_proto::api;
 use plasmavmc_types::{OperationId, OperationKind, Task, VmId, VmName, VmRecord};
 use uuid::Uuid;
 
-use super::wait_for_done;
 use crate::api::backend::Backend;
 use crate::api::caller::Caller;
 use crate::api::error::ApiError;
+use crate::api::operations::wait_for_done;
 use crate::api::requests::Asked;
 use crate::api::{find_host, operations};
 use crate::clock::wall_ms;

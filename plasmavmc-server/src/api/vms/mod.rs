@@ -36,12 +36,10 @@ use plasmavmc_core::unknown::{has_bridges, unknown_places};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::{addresses, exposed};
 use plasmavmc_proto::api;
-use plasmavmc_types::{Affinity, BridgeName, MacAddress, Operation, OperationId, OperationState, VmId, VmSpec};
-use tokio::time::{timeout, timeout_at};
+use plasmavmc_types::{Affinity, BridgeName, MacAddress, VmId, VmSpec};
+use tokio::time::timeout;
 
 use super::backend::Backend;
-use super::caller::Caller;
-use super::error::ApiError;
 use super::show::Showing;
 
 /// How long to wait for hosts to report a bridge. They look for new ones once a second, and heartbeat as often.
@@ -103,36 +101,5 @@ fn new_mac(view: &ClusterView) -> MacAddress {
         if addresses::holders_of(view, mac).next().is_none() {
             return mac;
         }
-    }
-}
-
-/// Waits for the end of an operation, until the caller's deadline.
-pub(super) async fn wait_for_end(backend: &Backend, id: OperationId, caller: Caller) -> Result<Operation, ApiError> {
-    let ended = backend.wait_for(|view| match view.operations.get(&id) {
-        None => Some(Err(ApiError::OperationNotFound(id.to_string()))),
-        Some(stored) if stored.value.is_ended() => Some(Ok(stored.value.clone())),
-        Some(_) => None,
-    });
-    match timeout_at(caller.deadline, ended).await {
-        Ok(ended) => ended?,
-        Err(_) => {
-            let step = backend
-                .cache
-                .read(|view| view.operations.get(&id).map(|stored| stored.value.step.clone()));
-            let step = step.filter(|step| !step.is_empty());
-            Err(ApiError::StillUnderWay {
-                operation: id,
-                step: step.unwrap_or_else(|| "not begun yet".to_owned()),
-            })
-        }
-    }
-}
-
-/// Waits until an operation succeeds. If it ends otherwise, the waiting call fails with that error.
-pub(super) async fn wait_for_done(backend: &Backend, id: OperationId, caller: Caller) -> Result<Operation, ApiError> {
-    let operation = wait_for_end(backend, id, caller).await?;
-    match operation.state {
-        OperationState::Failed(_) | OperationState::Cancelled => Err(ApiError::OperationEnded(Box::new(operation))),
-        _ => Ok(operation),
     }
 }

@@ -2,18 +2,19 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use plasmavmc_core::operations::workflow::Builder;
+use plasmavmc_proto::api;
 use plasmavmc_proto::api::disk_location::Location;
-use plasmavmc_proto::api::{self};
 use plasmavmc_types::{
     Image, ImageName, OperationKind, PoolName, Role, Task, VmId, WorkAction, Workflow, WorkflowKind,
 };
 use prost::Message;
 use uuid::Uuid;
 
-use super::create::{self, Creation};
+use super::create::Creation;
 use super::limited::label;
-use super::{hear_of_bridges, read, wait_for_done};
+use super::{create, hear_of_bridges, read};
 use crate::api::caller::Caller;
+use crate::api::operations::wait_for_done;
 use crate::api::{ApiError, Backend, Member, images};
 use crate::store::new_operation_id;
 

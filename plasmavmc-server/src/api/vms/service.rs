@@ -4,24 +4,27 @@ use std::num::NonZeroU64;
 
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use plasmavmc_core::operations::plans;
+use plasmavmc_core::operations::plans::PowerOptions;
+use plasmavmc_proto::api;
 use plasmavmc_proto::api::vm_service_server::VmService;
 use plasmavmc_proto::api::watch_vms_response::change::Change;
 use plasmavmc_proto::api::{
-    self, CloneVmRequest, ConnectRequest, ConsoleInput, ConsoleOutput, CreateVmRequest, DeleteVmRequest,
-    ExplainVmRequest, ExplainVmResponse, GetVmRequest, GetVmTelemetryRequest, ListVmsRequest, ListVmsResponse,
-    Operation, PauseVmRequest, RebootVmRequest, ResetVmRequest, RestartVmRequest, ResumeVmRequest, StartVmRequest,
-    StopVmRequest, UpdateVmRequest, Vm, WatchVmsRequest, WatchVmsResponse,
+    CloneVmRequest, ConnectRequest, ConsoleInput, ConsoleOutput, CreateVmRequest, DeleteVmRequest, ExplainVmRequest,
+    ExplainVmResponse, GetVmRequest, GetVmTelemetryRequest, ListVmsRequest, ListVmsResponse, Operation, PauseVmRequest,
+    RebootVmRequest, ResetVmRequest, RestartVmRequest, ResumeVmRequest, StartVmRequest, StopVmRequest, UpdateVmRequest,
+    Vm, WatchVmsRequest, WatchVmsResponse, power_vms_request,
 };
-use plasmavmc_types::{OperationKind, Role};
+use plasmavmc_types::{Checks, OperationKind, Probe, Role};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::act::{Order, act};
+use super::act::{LONGEST_S, Order, act};
 use super::{pull_first, read, recover, update, watch};
 use crate::api::caller::Caller;
 use crate::api::requests::Asked;
-use crate::api::workflows::calls;
-use crate::api::{Api, connect, console, telemetry};
+use crate::api::workflow_call::{Answer, Call, select};
+use crate::api::{Api, ApiError, connect, console, telemetry, vms};
 
 /// An order from a request that has an id, and may wait and be repeated.
 macro_rules! order {
@@ -65,11 +68,11 @@ impl VmService for Api {
     }
 
     async fn clone_vm(&self, request: Request<CloneVmRequest>) -> Result<Response<Operation>, Status> {
-        calls::clone(self, request).await
+        begin_clone(self, request).await
     }
 
     async fn power_vms(&self, request: Request<api::PowerVmsRequest>) -> Result<Response<Operation>, Status> {
-        calls::power(self, request).await
+        begin_power(self, request).await
     }
 
     async fn get_vm_defaults(
@@ -91,7 +94,7 @@ impl VmService for Api {
         let mut vm = read::get(&self.backend(&request)?, request.into_inner()).await?;
         hide_user_data(role, &mut vm);
         let place = self.place()?;
-        vm.telemetry = vm.id.parse().ok().and_then(|id| telemetry::latest(&place, id));
+        vm.telemetry = vm.id.parse().ok().and_then(|id| place.local.latest_telemetry(id));
         Ok(Response::new(vm))
     }
 
@@ -266,6 +269,78 @@ impl VmService for Api {
         let backend = self.backend(&request)?.called_by(request.remote_addr());
         let output = console::anywhere(self.place()?, &backend, request.into_inner()).await?;
         Ok(Response::new(output))
+    }
+}
+
+const MAX_CHECKS: usize = 16;
+
+const DEFAULT_CHECK_TIMEOUT_S: u32 = 300;
+
+async fn begin_clone(api: &Api, request: Request<api::CloneVmRequest>) -> Answer {
+    let call = Call::new(api, "CloneVm", request, |it| (&mut it.request_id, &mut it.wait))?;
+    call.begin(|items, view, _| vms::clone::plan(items, &call.backend, view, call.caller.role, &call.request))
+        .await
+}
+
+async fn begin_power(api: &Api, request: Request<api::PowerVmsRequest>) -> Answer {
+    let call = Call::new(api, "PowerVms", request, |it| (&mut it.request_id, &mut it.wait))?;
+    let options = power_options(&call.request)?;
+    call.begin(|items, view, _| {
+        let vms = select(&call.backend, view, &call.request.vms, &call.request.labels)?;
+        Ok(plans::power(items, view, vms, &options))
+    })
+    .await
+}
+
+fn power_options(request: &api::PowerVmsRequest) -> Result<PowerOptions, ApiError> {
+    use power_vms_request::Action;
+    let mut checks = Checks::of("request");
+    checks.require(request.action() != Action::Unspecified, "action", || {
+        "is required".to_owned()
+    });
+    checks.require(!request.vms.is_empty() || !request.labels.is_empty(), "vms", || {
+        "or labels are required".to_owned()
+    });
+    checks.require_range("timeout_s", request.timeout_s, 0..=LONGEST_S);
+    checks.require_range("check_timeout_s", request.check_timeout_s, 0..=LONGEST_S);
+    checks.require_at_most(
+        "checks",
+        request.checks.len(),
+        if request.action() == Action::Stop {
+            0
+        } else {
+            MAX_CHECKS
+        },
+    );
+    let probes: Option<Vec<Probe>> = request.checks.iter().map(|text| parse_probe(text)).collect();
+    checks.require(probes.is_some(), "checks", || {
+        "must each be agent, ip, cloud-init, port=NUMBER or service=UNIT".to_owned()
+    });
+    let force = request.force;
+    Ok(checks.finish(PowerOptions {
+        kind: match request.action() {
+            Action::Unspecified | Action::Start => OperationKind::Start,
+            Action::Stop => OperationKind::Stop { force },
+            Action::Reboot => OperationKind::Reboot,
+            Action::Restart => OperationKind::Restart { force },
+        },
+        timeout_s: request.timeout_s,
+        probes: probes.unwrap_or_default(),
+        probe_timeout_s: match request.check_timeout_s {
+            0 => DEFAULT_CHECK_TIMEOUT_S,
+            given => given,
+        },
+    })?)
+}
+
+fn parse_probe(text: &str) -> Option<Probe> {
+    match text.split_once('=').unwrap_or((text, "")) {
+        ("agent", "") => Some(Probe::Agent),
+        ("ip", "") => Some(Probe::Address),
+        ("cloud-init", "") => Some(Probe::CloudInit),
+        ("port", port) => port.parse().ok().map(Probe::Port),
+        ("service", unit) if (1..=255).contains(&unit.len()) => Some(Probe::Service(unit.to_owned())),
+        _ => None,
     }
 }
 

@@ -10,8 +10,7 @@ use tonic::{Code, Response, Status};
 
 use super::item::{Item, Polled, failed};
 use crate::api::ApiError;
-use crate::api::connect::no_connection;
-use crate::api::console::owner;
+use crate::api::console::{no_connection, owner};
 use crate::api::guest::forward;
 use crate::peers::Server;
 

@@ -3,7 +3,6 @@
 //!
 //! Must never: do anything twice when an item is repeated after a crash.
 
-pub mod calls;
 mod guests;
 mod item;
 mod patch;

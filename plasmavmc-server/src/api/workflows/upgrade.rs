@@ -3,67 +3,28 @@
 
 use std::time::Duration;
 
-use chainfire::proto::cluster_server::Cluster as _;
-use futures::future::join_all;
 use plasmavmc_core::migration::drain;
 use plasmavmc_core::operations::upgrade;
 use plasmavmc_core::view::{ClusterView, Heard};
 use plasmavmc_core::visible;
 use plasmavmc_proto::api::host_package::State;
 use plasmavmc_proto::api::{HostPackage, PackageRequest};
-use plasmavmc_proto::node::ListeningRequest;
 use plasmavmc_types::{HostId, HostMode, HostUpgrade, Operation, UpgradePhase, VmState, WorkAction};
 
 use super::item::{Item, Polled, failed};
-use crate::api::upgrade::ask_host;
-use crate::api::{ApiError, Member, hosts};
+use crate::api::upgrade::{ask_host, peers_of};
+use crate::api::{ApiError, hosts};
 use crate::clock::wall_ms;
 use crate::peers;
 use crate::store::{Key, new_operation_id};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
-const PING_TIMEOUT: Duration = Duration::from_secs(3);
 /// apt-get may have to wait for another one, and to download dependencies.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(900);
 /// For a server to start, and for the cluster to notice that.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// A drain copies whole disks.
 const COPY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
-
-/// A host as a member of the store.
-pub struct Peer {
-    pub host: HostId,
-    pub is_online: bool,
-    pub is_leader: bool,
-    is_voter: bool,
-}
-
-pub async fn peers_of(member: &Member) -> Result<Vec<Peer>, ApiError> {
-    member.backend.catch_up().await?;
-    let request = tonic::Request::new(chainfire::proto::StatusRequest {});
-    let status = &chainfire::service::ClusterService::new(member.node.clone())
-        .status(request)
-        .await?
-        .into_inner();
-    let hosts: Vec<_> = member.backend.cache.read(|view| {
-        peers::members(view)
-            .map(|(host, _, address)| (host, address.clone()))
-            .collect()
-    });
-    let pings = hosts.into_iter().map(|(host, address)| async move {
-        let ping = |mut server: peers::Server| async move { server.listening(ListeningRequest {}).await };
-        let known = status.members.iter().find(|known| known.address == address.as_str());
-        Peer {
-            host,
-            is_online: peers::ask(&member.tls.connects, &address, PING_TIMEOUT, ping)
-                .await
-                .is_ok(),
-            is_leader: known.is_some_and(|known| known.id == status.leader_id),
-            is_voter: known.is_some_and(|known| known.voter),
-        }
-    });
-    Ok(join_all(pings).await)
-}
 
 pub async fn run(item: &Item<'_>, mut host: HostUpgrade) -> Result<String, ApiError> {
     loop {

@@ -8,12 +8,11 @@
 //! Must never: touch files that another host uses under the same path.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
 use plasmavmc_core::copies::Known;
 use plasmavmc_core::view::ClusterView;
@@ -28,11 +27,11 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::{KeeperError, Open, Parts, on_disk};
+use crate::host_agent::context::StorageError;
 use crate::host_agent::disks::ship;
 use crate::host_agent::identity::{PoolError, replace_synced};
 use crate::host_agent::images::CopyError;
-use crate::host_agent::pools::Pools;
-use crate::host_agent::prepare::StartError;
+use crate::host_agent::pools::{Pools, notes_name};
 use crate::host_agent::storage;
 
 const ID: &str = "id";
@@ -65,12 +64,12 @@ pub(super) struct Files {
 impl Files {
     /// Fails unless all pools of the VM are mounted.
     pub async fn find(parts: &Arc<Parts>, vm: VmId, spec: VmSpec) -> Result<Self, KeeperError> {
-        let provisioner = &parts.provisioner;
-        let places = storage::below(&spec, provisioner.pools());
-        provisioner.storage.answers(&places).await.map_err(StartError::from)?;
+        let context = &parts.context;
+        let places = storage::below(&spec, context.pools());
+        context.storage.answers(&places).await.map_err(StorageError::from)?;
         let parts = Arc::clone(parts);
         on_disk(move || {
-            let pools = parts.provisioner.pools();
+            let pools = parts.context.pools();
             pools.check(&spec)?;
             let own = spec.own_pools();
             if let Some((shared, _)) = pools.shared().find(|(pool, _)| own.contains(*pool)) {
@@ -139,7 +138,7 @@ impl Files {
 
     fn sync_directories(&self) -> Result<(), KeeperError> {
         for pool in self.spec.own_pools() {
-            fs::File::open(self.parts.provisioner.pools().mounted(&pool)?)?.sync_all()?;
+            fs::File::open(self.parts.context.pools().mounted(&pool)?)?.sync_all()?;
         }
         Ok(())
     }
@@ -153,11 +152,11 @@ impl Files {
     /// Creates the files of a copy, empty. The images that the VM needs are brought here first: when it has to start
     /// here, the host that has them may be dead.
     pub async fn create(&self, copy: CopiesEpoch, request: &Open) -> Result<(), KeeperError> {
-        let provisioner = &self.parts.provisioner;
+        let context = &self.parts.context;
         loop {
             // Each call waits for some seconds.
-            match provisioner.provide_images(&self.spec).await {
-                Err(StartError::Copy(CopyError::UnderWay { .. })) => {}
+            match context.provide_images(&self.spec).await {
+                Err(StorageError::Copy(CopyError::UnderWay { .. })) => {}
                 provided => break provided?,
             }
         }
@@ -170,14 +169,14 @@ impl Files {
     }
 
     async fn create_files(&self, request: &Open) -> Result<(), KeeperError> {
-        let (provisioner, disks) = (&self.parts.provisioner, request.disks(&self.spec));
-        let _turn = provisioner.turns.take(self.vm).await;
+        let (context, disks) = (&self.parts.context, request.disks(&self.spec));
+        let _turn = context.turns.take(self.vm).await;
         // A crash may have left some.
         self.on_disk(|files| Ok(files.paths.iter().try_for_each(|path| layers::remove_all(path))?))
             .await?;
         for disk in &disks {
-            let created = replica::create(&provisioner.qemu_img, disk, &self.placed).await;
-            created.map_err(StartError::from)?;
+            let created = replica::create(&context.qemu_img, disk, &self.placed).await;
+            created.map_err(StorageError::from)?;
         }
         let owner = self.parts.cache.read(|view| {
             let known = Known::of(view, self.vm).filter(|_| !points::of(view, self.vm).snapshots.is_empty())?;
@@ -187,7 +186,7 @@ impl Files {
         self.check_room(request).await?;
         let fetched = ship::fetch(
             (&self.parts.tls, &owner),
-            &provisioner.qemu_img,
+            &context.qemu_img,
             (self.vm, &disks),
             &self.placed,
         );
@@ -206,7 +205,7 @@ impl Files {
     }
 
     pub async fn put_aside(&self) -> Result<(), KeeperError> {
-        let _turn = self.parts.provisioner.turns.take(self.vm).await;
+        let _turn = self.parts.context.turns.take(self.vm).await;
         for path in &self.paths {
             if tokio::fs::try_exists(path).await? {
                 let aside = replica::put_aside(path).await?;
@@ -217,7 +216,7 @@ impl Files {
     }
 
     pub async fn delete(&self) -> Result<(), KeeperError> {
-        let _turn = self.parts.provisioner.turns.take(self.vm).await;
+        let _turn = self.parts.context.turns.take(self.vm).await;
         self.on_disk(|files| {
             files
                 .paths
@@ -237,7 +236,7 @@ impl Files {
             let mut taken = BTreeMap::new();
             for disk in files.spec.written_disks() {
                 let Some(volume) = disk.own_volume() else { continue };
-                let pool = files.parts.provisioner.pools().mounted(&volume.pool)?;
+                let pool = files.parts.context.pools().mounted(&volume.pool)?;
                 let used_bytes = layers::used_bytes(&pool.join(volume.file_name(files.vm)))?;
                 taken.insert(disk.name.to_string(), used_bytes);
             }
@@ -248,7 +247,7 @@ impl Files {
 
     /// Fails if a pool would be nearly full once the files here have all that those of the VM's host have.
     async fn check_room(&self, request: &Open) -> Result<(), KeeperError> {
-        let provisioner = &self.parts.provisioner;
+        let context = &self.parts.context;
         let taken = self.taken_bytes().await?;
         let mut missing = BTreeMap::<PoolName, u64>::new();
         for disk in request.disks(&self.spec) {
@@ -259,9 +258,9 @@ impl Files {
                 *missing.entry(volume.pool).or_default() += there.saturating_sub(here);
             }
         }
-        for (pool, place) in provisioner.pools().places() {
+        for (pool, place) in context.pools().places() {
             let Some(missing) = missing.get(pool) else { continue };
-            let space = provisioner.storage.space(&place).await.map_err(StartError::from)?;
+            let space = context.storage.space(&place).await.map_err(StorageError::from)?;
             if let Some(why) = space.and_then(|space| room::refuse_copy(space, *missing)) {
                 return Err(KeeperError::NoRoom(pool.clone(), why));
             }
@@ -271,7 +270,7 @@ impl Files {
 
     /// Opens the files at this address of the host, and answers the request.
     pub async fn open(&self, request: &Open, name: &ReplicaName, address: IpAddr) -> Result<(), KeeperError> {
-        let _turn = self.parts.provisioner.turns.take(self.vm).await;
+        let _turn = self.parts.context.turns.take(self.vm).await;
         self.check_room(request).await?;
         let user = self.parts.user();
         let daemon = StorageDaemon {
@@ -282,7 +281,7 @@ impl Files {
         let answer = async |message| request.answers.send(Ok(message)).await.map_err(|_| gone());
         let disks = request.disks(&self.spec);
         for disk in &disks {
-            replica::grow(&self.parts.provisioner.qemu_img, disk, &self.placed).await?;
+            replica::grow(&self.parts.context.qemu_img, disk, &self.placed).await?;
         }
         for disk in disks.iter().filter(|_| request.compare) {
             let digests = tokio::select! {
@@ -316,15 +315,6 @@ impl Files {
     }
 }
 
-fn notes_name(vm: VmId) -> String {
-    format!(".copy.{vm}")
-}
-
-/// The directory with the notes of this host's copy, and with the monitors of its programs.
-pub fn notes_of(pools: &Pools, vm: VmId, spec: &VmSpec) -> Option<PathBuf> {
-    Some(pools.directory(spec.own_pools().first()?)?.join(notes_name(vm)))
-}
-
 fn unless_gone(removed: io::Result<()>) -> io::Result<()> {
     match removed {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -336,7 +326,7 @@ fn unless_gone(removed: io::Result<()>) -> io::Result<()> {
 pub(super) async fn exports(parts: &Parts) -> Result<Vec<(VmId, CopiesEpoch, PathBuf)>, KeeperError> {
     let opened = on_disk(|| Ok(replica::opened()?)).await?;
     let ours = opened.into_iter().filter_map(|opened| {
-        let mut pools = parts.provisioner.pools().places();
+        let mut pools = parts.context.pools().places();
         let (pool, _) = pools.find(|(_, place)| opened.path.parent() == Some(&place.directory))?;
         let (_, vm) = Volume::of_file(pool, opened.path.file_name()?.to_str()?)?;
         let number = ReplicaName::export_in(&opened.export).unwrap_or_default();
@@ -362,7 +352,7 @@ pub(super) async fn watch_for_stalls(parts: Arc<Parts>) {
         let looked = on_disk(move || {
             let is_ours = |file: &Path| {
                 parts
-                    .provisioner
+                    .context
                     .pools()
                     .places()
                     .any(|(_, place)| file.parent() == Some(&place.directory))

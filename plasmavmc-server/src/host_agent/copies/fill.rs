@@ -71,7 +71,7 @@ pub(super) fn address_of(view: &ClusterView, host: HostId) -> Result<&Address, K
 
 /// Where other hosts write to replicas on this one.
 pub(super) async fn own_address(parts: &Parts, view: &ClusterView) -> Result<IpAddr, KeeperError> {
-    if let Some(address) = parts.provisioner.config.storage_address {
+    if let Some(address) = parts.context.storage_address {
         return Ok(address);
     }
     let mut found = tokio::net::lookup_host(address_of(view, parts.host)?.as_str()).await?;
@@ -145,7 +145,7 @@ impl Fill {
             Lacks::Unknown => self.compare_and_attach().await?,
             Lacks::Everything | Lacks::Marked => self.attach().await?,
         }
-        let limit_mb = self.parts.provisioner.config.resync_mb;
+        let limit_mb = self.parts.context.resync_mb;
         let copied = async {
             if lacks == Lacks::Everything {
                 self.copies.first_copy(&self.name, limit_mb).await?;

@@ -44,10 +44,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 
-pub(super) use files::notes_of;
-
+use super::context::{DiskContext, StorageError};
 use super::identity::PoolError;
-use super::prepare::{Provisioner, Start, StartError};
 use crate::chain::chain;
 use crate::store::{Cache, CacheError, WriteError, commit};
 use crate::task;
@@ -75,7 +73,7 @@ enum KeeperError {
     #[error(transparent)]
     Pool(#[from] PoolError),
     #[error(transparent)]
-    Files(#[from] StartError),
+    Files(#[from] StorageError),
     #[error("the disks cannot be read or written")]
     Io(#[from] io::Error),
     #[error("this host has no session")]
@@ -104,7 +102,7 @@ pub struct Parts {
     pub host: HostId,
     pub kv: Arc<dyn Kv>,
     pub cache: Cache,
-    pub provisioner: Arc<Provisioner>,
+    pub context: Arc<DiskContext>,
     pub rights: watch::Receiver<Rights>,
     pub tls: Arc<ClientConfig>,
     pub stop: CancellationToken,
@@ -119,12 +117,12 @@ impl Parts {
     }
 
     fn directory_of(&self, vm: VmId) -> PathBuf {
-        self.provisioner.kvm.vms.join(vm.to_string())
+        self.context.kvm.vms.join(vm.to_string())
     }
 
     /// The user and group that QEMU and the programs of replicas run as.
     fn user(&self) -> Option<(u32, u32)> {
-        self.provisioner.kvm.run_as.as_ref().map(|user| (user.uid, user.gid))
+        self.context.kvm.run_as.as_ref().map(|user| (user.uid, user.gid))
     }
 }
 
@@ -309,24 +307,24 @@ impl Keepers {
     }
 
     /// Returns once QEMU may open the disks of a VM, and whether they are replicated.
-    pub async fn before_start(&self, start: &Start) -> Result<bool, StartError> {
-        let has_record = |view: &ClusterView| view.vms.get(&start.id).is_some_and(|vm| vm.copies.is_some());
-        if !start.spec.is_replicated() && !self.parts.cache.read(has_record) {
+    pub async fn before_start(&self, vm: VmId, spec: &VmSpec) -> Result<bool, StorageError> {
+        let has_record = |view: &ClusterView| view.vms.get(&vm).is_some_and(|vm| vm.copies.is_some());
+        if !spec.is_replicated() && !self.parts.cache.read(has_record) {
             return Ok(false);
         }
         let (answer, answered) = oneshot::channel();
         let asked = async {
-            self.handle(start.id).requests.send(Request::Start(answer)).await.ok()?;
+            self.handle(vm).requests.send(Request::Start(answer)).await.ok()?;
             answered.await.ok()
         };
         let answer = timeout(READY_WITHIN, asked).await.ok().flatten();
         let answer = answer.unwrap_or_else(|| Err("they are not ready yet".to_owned()));
-        answer.map_err(StartError::Copies)
+        answer.map_err(StorageError::Copies)
     }
 
     /// Lets the QEMU that waits for the memory of a VM mark what its guest will write. The other copies are equal when
     /// it arrives, so they need only that to join again.
-    pub async fn before_receiving(&self, vm: VmId, spec: &VmSpec) -> Result<(), StartError> {
+    pub async fn before_receiving(&self, vm: VmId, spec: &VmSpec) -> Result<(), StorageError> {
         let others: Vec<CopiesEpoch> = self.parts.cache.read(|view| {
             let known = Known::of(view, vm);
             let others = known.iter().flat_map(|known| known.in_set_except(self.parts.host));
@@ -339,18 +337,18 @@ impl Keepers {
             tracked
         };
         for copy in others {
-            track(copy).await.map_err(|error| StartError::Copies(chain(&error)))?;
+            track(copy).await.map_err(|error| StorageError::Copies(chain(&error)))?;
         }
         Ok(())
     }
 
     /// Returns once no program of a replica has the disks of a VM open that has migrated here.
-    pub async fn before_arrival(&self, vm: VmId) -> Result<(), StartError> {
+    pub async fn before_arrival(&self, vm: VmId) -> Result<(), StorageError> {
         if self.parts.cache.read(|view| Known::of(view, vm).is_none()) {
             return Ok(());
         }
         let closed = files::close_all(&self.parts, |other| other == vm).await;
-        closed.map_err(|error| StartError::Copies(chain(&error)))
+        closed.map_err(|error| StorageError::Copies(chain(&error)))
     }
 
     /// The copy that the files of a VM on this host are. If their pool was restored, it counts as known from now on, so

@@ -3,11 +3,10 @@
 //! Must never: raise the stamp of such a pool while a record still says something about the content of its copies.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
 use plasmavmc_core::copies::replica::{PoolDisk, is_trusted};
 use plasmavmc_core::view::ClusterView;
@@ -70,10 +69,10 @@ impl Stamps {
     }
 
     async fn read(&self, pool: &PoolName) -> Result<(PathBuf, u64), KeeperError> {
-        let (provisioner, pool) = (Arc::clone(&self.parts.provisioner), pool.clone());
+        let (context, pool) = (Arc::clone(&self.parts.context), pool.clone());
         on_disk(move || {
-            provisioner.pools().settle(&pool)?;
-            let path = provisioner.pools().mounted(&pool)?.join(FILE);
+            context.pools().settle(&pool)?;
+            let path = context.pools().mounted(&pool)?.join(FILE);
             match fs::read_to_string(&path) {
                 Ok(text) => Ok((path, text.trim().parse().unwrap_or_default())),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok((path, 0)),

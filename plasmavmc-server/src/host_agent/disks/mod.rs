@@ -15,7 +15,12 @@ pub(super) mod ship;
 mod stage;
 mod tidy;
 
+use crate::api::ApiError;
+use crate::api::points::refused;
+use crate::chain::chain;
 use crate::store::{Store, StoreError};
+use plasmavmc_core::code::Code;
+use plasmavmc_kvm::machine::Machine;
 use std::collections::BTreeSet;
 use std::io;
 use std::num::NonZeroU32;
@@ -33,14 +38,13 @@ use plasmavmc_kvm::refused::Refused;
 use plasmavmc_kvm::telemetry::Counters;
 use plasmavmc_storage::content::Programs;
 use plasmavmc_storage::replica::{ReplicaError, StorageDaemon};
-use plasmavmc_types::{Disk, Generation, HostId, PoolName, VmId, VmSpec};
+use plasmavmc_types::{Disk, HostId, PoolName, VmId, VmSpec};
 use rustls::ClientConfig;
 
 pub use seal::{Sealed, SealedDisk};
 pub use stage::{Staging, UEFI_VARS};
 
-use super::console::ConsoleHub;
-use super::prepare::{Provisioner, Start, StartError};
+use super::context::{DiskContext, Machines, StorageError};
 use super::storage;
 use crate::store::{Cache, Transaction};
 
@@ -63,7 +67,7 @@ pub enum DisksError {
     #[error("{0}")]
     Peer(String),
     #[error(transparent)]
-    Start(#[from] StartError),
+    Storage(#[from] StorageError),
     #[error(transparent)]
     Layers(#[from] LayerError),
     #[error(transparent)]
@@ -95,8 +99,8 @@ impl From<Rejection> for DisksError {
 pub struct Disks {
     pub(super) host: HostId,
     pub(super) store: Store,
-    pub(super) provisioner: Arc<Provisioner>,
-    pub(super) machines: ConsoleHub,
+    pub(super) context: Arc<DiskContext>,
+    pub(super) machines: Machines,
     pub(super) tls: Arc<ClientConfig>,
 }
 
@@ -106,18 +110,10 @@ struct Place(Placed);
 
 impl Place {
     /// Fails unless the pools of the VM are mounted and answer.
-    async fn of(provisioner: &Provisioner, id: VmId, spec: &VmSpec) -> Result<Self, DisksError> {
-        let places = storage::below(spec, provisioner.pools());
-        provisioner.storage.answers(&places).await.map_err(StartError::from)?;
-        let start = Start {
-            id,
-            attempt: plasmavmc_types::AttemptId::from_uuid(id.as_uuid()),
-            leased: None,
-            generation: Generation::FIRST,
-            spec: spec.clone(),
-            made: spec.own_volumes(),
-        };
-        Ok(Self(provisioner.place(&start).await?))
+    async fn of(context: &DiskContext, id: VmId, spec: &VmSpec) -> Result<Self, DisksError> {
+        let places = storage::below(spec, context.pools());
+        context.storage.answers(&places).await.map_err(StorageError::from)?;
+        Ok(Self(context.place(id, spec, &spec.own_volumes()).await?))
     }
 
     fn volume(&self, disk: &Disk) -> Result<PathBuf, Refused> {
@@ -146,14 +142,22 @@ fn spec_of(view: &ClusterView, vm: VmId) -> Result<VmSpec, DisksError> {
 
 impl Disks {
     fn cache(&self) -> &Cache {
-        &self.provisioner.cache
+        &self.context.cache
+    }
+
+    fn machine(&self, vm: VmId) -> Option<Machine> {
+        self.machines.lock().get(&vm).cloned()
+    }
+
+    fn running_vms(&self) -> Vec<VmId> {
+        self.machines.lock().keys().copied().collect()
     }
 
     fn programs(&self) -> Programs {
         Programs {
-            qemu_img: self.provisioner.qemu_img.clone(),
+            qemu_img: self.context.qemu_img.clone(),
             daemon: StorageDaemon {
-                user: self.provisioner.kvm.run_as.as_ref().map(|user| (user.uid, user.gid)),
+                user: self.context.kvm.run_as.as_ref().map(|user| (user.uid, user.gid)),
                 ..StorageDaemon::default()
             },
         }
@@ -161,14 +165,14 @@ impl Disks {
 
     /// Changes whenever a guest on this host uses its disks.
     pub fn guests_storage_bytes(&self) -> u64 {
-        let pid = |vm| Some(self.machines.machine(vm).ok()?.state().borrow().pid);
-        let counters = self.machines.vms().into_iter().filter_map(pid).filter_map(Counters::of);
+        let pid = |vm| Some(self.machine(vm)?.state().borrow().pid);
+        let counters = self.running_vms().into_iter().filter_map(pid).filter_map(Counters::of);
         counters.map(Counters::storage_bytes).fold(0, u64::wrapping_add)
     }
 
-    /// See [`super::AgentConfig::backup_percent`].
+    /// The part of the time in which a backup may read while guests use their disks.
     pub fn backup_percent(&self) -> Option<NonZeroU32> {
-        self.provisioner.config.backup_percent
+        self.context.backup_percent
     }
 
     async fn catch_up(&self) -> Result<(), DisksError> {
@@ -190,7 +194,7 @@ impl Disks {
             .cache()
             .read(|view| (spec_of(view, vm), plasmavmc_core::points::of(view, vm)));
         let (spec, mut snapshots) = (spec?, points.snapshots);
-        let place = Place::of(&self.provisioner, vm, &spec).await?;
+        let place = Place::of(&self.context, vm, &spec).await?;
         for disk in own_disks(&spec) {
             // A merge may rename a layer at this moment.
             let layers = match place.layers(disk).await {
@@ -218,5 +222,17 @@ impl Disks {
             names.push(plasmavmc_types::ReplacedDisks::NAME.to_owned());
         }
         Ok(names)
+    }
+}
+
+impl From<DisksError> for ApiError {
+    fn from(error: DisksError) -> Self {
+        let (code, reason) = match error {
+            DisksError::Rejected(rejection) => return rejection.into(),
+            DisksError::Unsteady => (Code::Aborted, "DISKS_BUSY"),
+            DisksError::NoRoom(..) => (Code::ResourceExhausted, "NO_ROOM"),
+            _ => (Code::FailedPrecondition, "DISKS_FAIL"),
+        };
+        refused(code, reason, chain(&error))
     }
 }

@@ -23,7 +23,7 @@ use tokio::time::timeout;
 
 use super::{Disks, DisksError, Place, own_disks, spec_of, tag_of};
 use crate::clock::wall_ms;
-use crate::host_agent::copies::notes_of;
+use crate::host_agent::pools::notes_of;
 use crate::{peers, task};
 
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -60,7 +60,7 @@ impl Disks {
         // A server that has just started may not have adopted the QEMU yet. If it does not in time, the seal says so.
         let is_adopted = |view: &ClusterView| {
             let runs = points::is_steady(view, vm) && view.vms.get(&vm).is_some_and(|vm| !is_off(vm));
-            (!runs || self.machines.machine(vm).is_ok()).then_some(())
+            (!runs || self.machine(vm).is_some()).then_some(())
         };
         let _ = timeout(ADOPTION_TIMEOUT, self.store.wait_for(is_adopted)).await;
         let disks = self.clone();
@@ -77,7 +77,7 @@ impl Disks {
     }
 
     async fn seal_in_turn(&self, vm: VmId, job: OperationId, with_replicas: bool) -> Result<Sealed, DisksError> {
-        let _turn = self.provisioner.turns.take(vm).await;
+        let _turn = self.context.turns.take(vm).await;
         // Hosts look after the layers of those VMs that have a record.
         let is_first = |view: &ClusterView| view.vms.get(&vm).is_some_and(|vm| vm.points.is_none());
         self.change(|view| Ok(points::edit(view, vm, |_| ()).filter(|_| is_first(view))))
@@ -86,7 +86,7 @@ impl Disks {
             let home = self.at_home(view, vm)?;
             Ok::<_, DisksError>((home.record.value.spec().clone(), home.disks(), home.is_off()))
         })?;
-        let place = Place::of(&self.provisioner, vm, &spec).await?;
+        let place = Place::of(&self.context, vm, &spec).await?;
         let at_ms = wall_ms();
         let (consistency, on_replicas) = match is_off {
             true => (Consistency::Off, self.seal_off(vm, job, &place, with_replicas).await?),
@@ -138,7 +138,7 @@ impl Disks {
         });
         for disk in disks? {
             let (volume, tag) = (place.volume(&disk)?, points::tag(job));
-            seal_closed(&self.provisioner.qemu_img, &disk.name, &volume, &tag).await?;
+            seal_closed(&self.context.qemu_img, &disk.name, &volume, &tag).await?;
         }
         // Copies are equal only after a clean end.
         let on_replicas = with_replicas && is_clean && self.seal_replicas(vm, job, &self.replicas(vm)).await;
@@ -149,7 +149,7 @@ impl Disks {
 
     /// The machine of a VM, if it is the one that the cluster knows, and its guest has begun and not ended.
     pub(super) fn steady_machine(&self, vm: VmId) -> Option<Machine> {
-        let machine = self.machines.machine(vm).ok()?;
+        let machine = self.machine(vm)?;
         let attempt = self
             .cache()
             .read(|view| Some(view.vms.get(&vm)?.current_status()?.value.attempt));
@@ -196,7 +196,7 @@ impl Disks {
     ) -> Result<(Consistency, bool), DisksError> {
         let (vm, tag, mut prepared) = (machine.key().vm, points::tag(job), Vec::new());
         for chain in chains {
-            prepared.push(chain.prepare(&self.provisioner.qemu_img, &tag).await?);
+            prepared.push(chain.prepare(&self.context.qemu_img, &tag).await?);
         }
         let consistency = match machine.quiesce().await {
             true => Consistency::Frozen,
@@ -256,7 +256,7 @@ impl Disks {
         let volume = place.volume(disk)?;
         let opened = on_disk(replica::opened).await?;
         let Some(notes) =
-            notes_of(self.provisioner.pools(), vm, spec).filter(|_| opened.iter().any(|it| it.path == volume))
+            notes_of(self.context.pools(), vm, spec).filter(|_| opened.iter().any(|it| it.path == volume))
         else {
             return Ok(None);
         };
@@ -268,7 +268,7 @@ impl Disks {
     pub async fn seal_replica(&self, vm: VmId, job: OperationId) -> Result<(), DisksError> {
         let disks = self.clone();
         let seals = task::spawn(async move {
-            let _turn = disks.provisioner.turns.take(vm).await;
+            let _turn = disks.context.turns.take(vm).await;
             disks.catch_up().await?;
             let spec = disks.cache().read(|view| {
                 let known =
@@ -279,11 +279,8 @@ impl Disks {
                     .ok_or(DisksError::Unsteady)
                     .and_then(|_| spec_of(view, vm))
             })?;
-            let (place, tag) = (
-                Place::of(&disks.provisioner, vm, &spec).await?,
-                points::replica_tag(job),
-            );
-            let qemu_img = &disks.provisioner.qemu_img;
+            let (place, tag) = (Place::of(&disks.context, vm, &spec).await?, points::replica_tag(job));
+            let qemu_img = &disks.context.qemu_img;
             for disk in own_disks(&spec) {
                 match disks.replica_chain(vm, &spec, &place, disk).await? {
                     Some(chain) => seal_one(&chain, qemu_img, &tag).await?,

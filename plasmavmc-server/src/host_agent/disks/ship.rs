@@ -22,8 +22,7 @@ use tonic::Status;
 
 use super::{Disks, DisksError, Place, own_disks, spec_of, tag_of};
 use crate::chain::chain;
-use crate::peers;
-use crate::task;
+use crate::{peers, task};
 
 const PIECE_BYTES: u64 = 512 * 1024;
 const PIECE_WITHIN: Duration = Duration::from_secs(60);
@@ -46,10 +45,10 @@ impl Disks {
 
     async fn send_each(&self, vm: VmId, pieces: &Pieces) -> Result<(), DisksError> {
         // So that no layer is merged meanwhile.
-        let turn = self.provisioner.turns.take(vm).await;
+        let turn = self.context.turns.take(vm).await;
         let spec = self.cache().read(|view| spec_of(view, vm))?;
-        let place = Place::of(&self.provisioner, vm, &spec).await?;
-        if let Ok(machine) = self.machines.machine(vm) {
+        let place = Place::of(&self.context, vm, &spec).await?;
+        if let Some(machine) = self.machine(vm) {
             self.settle(&machine).await?;
         }
         let gives_way = || DisksError::Peer("its host needs the disks, or the other one does not read".to_owned());

@@ -24,9 +24,8 @@ use plasmavmc_types::{Disk, OperationId, PoolName, ReplacedDisks, Snapshot, Task
 use super::replaced::{self, REPLACED};
 use super::{Disks, DisksError, Place, own_disks, spec_of, tag_of};
 use crate::chain::chain;
+use crate::host_agent::context::{StorageError, tpm_state_name};
 use crate::host_agent::images::CopyError;
-use crate::host_agent::prepare::StartError;
-use crate::host_agent::tpm::state_name;
 
 /// The name of the UEFI variables among the small files of a VM.
 pub const UEFI_VARS: &str = "uefi-vars";
@@ -49,7 +48,7 @@ pub struct Staging {
 impl Disks {
     /// The directories of the pools in which a VM has disks, first that of its first disk.
     fn directories(&self, spec: &VmSpec) -> Vec<PathBuf> {
-        let directory = |disk: &Disk| Some(self.provisioner.pools().directory(&disk.own_volume()?.pool)?.to_owned());
+        let directory = |disk: &Disk| Some(self.context.pools().directory(&disk.own_volume()?.pool)?.to_owned());
         spec.disks.iter().filter_map(directory).collect()
     }
 
@@ -67,7 +66,7 @@ impl Disks {
             if let Some(vars) = find(Volume::uefi_vars_file(vm)) {
                 files.insert(UEFI_VARS.to_owned(), fs::read(vars)?);
             }
-            for entry in find(state_name(vm))
+            for entry in find(tpm_state_name(vm))
                 .map(fs::read_dir)
                 .transpose()?
                 .into_iter()
@@ -86,13 +85,8 @@ impl Disks {
 
     /// Fails if one of these pools would be nearly full with so many more bytes.
     pub(super) async fn check_room(&self, pools: &BTreeSet<PoolName>, more_bytes: u64) -> Result<(), DisksError> {
-        for (pool, place) in self
-            .provisioner
-            .pools()
-            .places()
-            .filter(|(pool, _)| pools.contains(*pool))
-        {
-            let space = self.provisioner.storage.space(&place).await.map_err(StartError::from)?;
+        for (pool, place) in self.context.pools().places().filter(|(pool, _)| pools.contains(*pool)) {
+            let space = self.context.storage.space(&place).await.map_err(StorageError::from)?;
             if let Some(why) = space.and_then(|space| room::refuse_copy(space, more_bytes)) {
                 return Err(DisksError::NoRoom(pool.clone(), why));
             }
@@ -104,8 +98,8 @@ impl Disks {
     pub async fn fetch_images(&self, spec: &VmSpec) -> Result<(), DisksError> {
         loop {
             // Each call waits for some seconds.
-            match self.provisioner.provide_images(spec).await {
-                Err(StartError::Copy(CopyError::UnderWay { .. })) => {}
+            match self.context.provide_images(spec).await {
+                Err(StorageError::Copy(CopyError::UnderWay { .. })) => {}
                 provided => return Ok(provided?),
             }
         }
@@ -119,12 +113,12 @@ impl Disks {
         is_meant: impl Fn(&Disk) -> bool,
         data_bytes: u64,
     ) -> Result<Staging, DisksError> {
-        let (place, pools) = (Place::of(&self.provisioner, vm, spec).await?, spec.own_pools());
+        let (place, pools) = (Place::of(&self.context, vm, spec).await?, spec.own_pools());
         // It is not known how the data is spread over several pools.
         self.check_room(&pools, if pools.len() == 1 { data_bytes } else { 0 })
             .await?;
         self.fetch_images(spec).await?;
-        let known = std::sync::Arc::clone(&self.provisioner.pools);
+        let known = std::sync::Arc::clone(&self.context.pools);
         on_disk(move || {
             pools
                 .iter()
@@ -162,10 +156,10 @@ impl Disks {
         job: OperationId,
         snapshot: &Snapshot,
     ) -> Result<Vec<String>, DisksError> {
-        let _turn = self.provisioner.turns.take(vm).await;
+        let _turn = self.context.turns.take(vm).await;
         let (spec, here) = self.cache().read(|view| (spec_of(view, vm), view.host_name(self.host)));
         let (spec, tags) = (spec?, points::tags_of(snapshot));
-        let place = Place::of(&self.provisioner, vm, &spec).await?;
+        let place = Place::of(&self.context, vm, &spec).await?;
         let is_part = |disk: &&Disk| {
             disk.own_volume()
                 .is_some_and(|volume| snapshot.volumes.contains(&volume))
@@ -181,10 +175,7 @@ impl Disks {
                 layer.clone(),
             );
             let size_bytes = on_disk(move || size_for_people(&sealed)).await?;
-            self.provisioner
-                .qemu_img
-                .create_overlay(&next, &layer, size_bytes)
-                .await?;
+            self.context.qemu_img.create_overlay(&next, &layer, size_bytes).await?;
         }
         Ok(newer.into_iter().map(|disk| disk.name.to_string()).collect())
     }
@@ -203,10 +194,10 @@ impl Disks {
 
     /// Prepares the files that the last restore or revert has replaced.
     pub async fn stage_undo(&self, vm: VmId, job: OperationId, undone: &ReplacedDisks) -> Result<(), DisksError> {
-        let _turn = self.provisioner.turns.take(vm).await;
+        let _turn = self.context.turns.take(vm).await;
         let (spec, here) = self.cache().read(|view| (spec_of(view, vm), view.host_name(self.host)));
         let spec = spec?;
-        Place::of(&self.provisioner, vm, &spec).await?;
+        Place::of(&self.context, vm, &spec).await?;
         let (kept, tag) = (self.replaced_here(vm, &spec, undone.job).await?, points::tag(job));
         if kept.is_empty() {
             if let Some(host) = undone.host.filter(|host| *host != self.host) {
@@ -225,13 +216,13 @@ impl Disks {
 
     /// Gives the files of a committed replacement their names, if the VM has one and is placed here.
     pub async fn finish_replacement(&self, vm: VmId) -> Result<(), DisksError> {
-        let _turn = self.provisioner.turns.take(vm).await;
+        let _turn = self.context.turns.take(vm).await;
         self.catch_up().await?;
         let Some(job) = self.cache().read(|view| self.replacing(view, vm)) else {
             return Ok(());
         };
         let spec = self.cache().read(|view| spec_of(view, vm))?;
-        let place = Place::of(&self.provisioner, vm, &spec).await?;
+        let place = Place::of(&self.context, vm, &spec).await?;
         let volumes: Vec<PathBuf> = own_disks(&spec)
             .map(|disk| place.volume(disk))
             .collect::<Result<_, _>>()?;
@@ -266,13 +257,13 @@ impl Disks {
 
     /// Removes the files of jobs that have ended without a commit, and replaced files that are no longer kept.
     pub async fn sweep(&self) {
-        for (_, place) in self.provisioner.pools().places() {
+        for (_, place) in self.context.pools().places() {
             let swept = async {
-                self.provisioner
+                self.context
                     .storage
                     .answers(std::slice::from_ref(&place))
                     .await
-                    .map_err(StartError::from)?;
+                    .map_err(StorageError::from)?;
                 let directory = place.directory.clone();
                 let mut staged = on_disk(move || staged_in(&directory)).await?;
                 if !staged.is_empty() {
@@ -363,7 +354,7 @@ impl Staging {
             return Ok(());
         };
         let next = |name: String| layers::beside(&pool.join(name), NEXT, &self.tag);
-        let (vars, tpm) = (next(Volume::uefi_vars_file(self.vm)), next(state_name(self.vm)));
+        let (vars, tpm) = (next(Volume::uefi_vars_file(self.vm)), next(tpm_state_name(self.vm)));
         let written = on_disk(move || {
             for (name, data) in files {
                 let path = match name.strip_prefix(TPM).filter(|name| !name.contains('/')) {

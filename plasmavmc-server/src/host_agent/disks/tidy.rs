@@ -60,13 +60,13 @@ impl Disks {
             while let Some(ended) = tasks.try_join_next() {
                 busy.retain(|vm| ended.as_ref().is_ok_and(|ended| ended != vm));
             }
-            let is_frozen = |vm: &VmId| self.machines.machine(*vm).is_ok_and(|machine| machine.is_quiesced());
-            let mut left: Vec<VmId> = self.machines.vms().into_iter().filter(is_frozen).collect();
+            let is_frozen = |vm: &VmId| self.machine(*vm).is_some_and(|machine| machine.is_quiesced());
+            let mut left: Vec<VmId> = self.running_vms().into_iter().filter(is_frozen).collect();
             self.cache()
                 .read(|view| left.extend(view.vms.keys().filter(|vm| self.replacing(view, **vm).is_some())));
             for vm in left
                 .into_iter()
-                .filter(|vm| !self.provisioner.turns.is_taken(*vm) && busy.insert(Some(*vm)))
+                .filter(|vm| !self.context.turns.is_taken(*vm) && busy.insert(Some(*vm)))
             {
                 tasks.spawn(task::boxed(self.clone().finish(vm)));
             }
@@ -87,7 +87,7 @@ impl Disks {
     }
 
     async fn finish(self, vm: VmId) -> Option<VmId> {
-        if let (Ok(machine), Some(_turn)) = (self.machines.machine(vm), self.provisioner.turns.take_if_free(vm)) {
+        if let (Some(machine), Some(_turn)) = (self.machine(vm), self.context.turns.take_if_free(vm)) {
             machine.unquiesce().await;
         }
         let is_due = self.cache().read(|view| self.replacing(view, vm).is_some());
@@ -166,12 +166,12 @@ impl Disks {
 
     /// Returns whether nothing is left to do.
     async fn tidy(&self, vm: VmId, role: Role) -> Result<bool, DisksError> {
-        let Some(turn) = self.provisioner.turns.take_if_free(vm) else {
+        let Some(turn) = self.context.turns.take_if_free(vm) else {
             return Ok(false);
         };
         self.catch_up().await?;
         let spec = self.cache().read(|view| spec_of(view, vm))?;
-        let place = Place::of(&self.provisioner, vm, &spec).await?;
+        let place = Place::of(&self.context, vm, &spec).await?;
         let machine = match role {
             Role::Runs => Some(self.steady_machine(vm).ok_or(DisksError::Unsteady)?),
             Role::Off | Role::Replica => None,
@@ -213,9 +213,9 @@ impl Disks {
     /// Makes the files and QEMU agree before a VM migrates. With a shared pool, its destination opens them by name. No
     /// seal or merge begins afterwards, because the migration is stored.
     pub async fn before_migration(&self, vm: VmId) -> Result<(), DisksError> {
-        let _turn = self.provisioner.turns.take(vm).await;
+        let _turn = self.context.turns.take(vm).await;
         self.catch_up().await?;
-        let Ok(machine) = self.machines.machine(vm) else {
+        let Some(machine) = self.machine(vm) else {
             return Ok(());
         };
         machine.unquiesce().await;
@@ -229,7 +229,7 @@ impl Disks {
     /// Ends what an earlier server has begun with the layers of a VM. The caller has the turn.
     pub(super) async fn settle(&self, machine: &Machine) -> Result<(), DisksError> {
         let spec = std::sync::Arc::clone(&machine.state().borrow().spec);
-        let place = Place::of(&self.provisioner, machine.key().vm, &spec).await?;
+        let place = Place::of(&self.context, machine.key().vm, &spec).await?;
         let disks: Vec<&Disk> = own_disks(&spec)
             .filter(|disk| disk.format == DiskFormat::Qcow2)
             .collect();
@@ -319,7 +319,7 @@ impl Tidying<'_> {
                 // A VM that is off may start on another host at any time. A merge keeps it out with its locks.
                 Some(Tidy::Seal) if self.role != Role::Off => {
                     let tag = points::tag(OperationId::from_uuid(Uuid::new_v4()));
-                    seal_one(chain, &self.disks.provisioner.qemu_img, &tag).await?;
+                    seal_one(chain, &self.disks.context.qemu_img, &tag).await?;
                 }
                 Some(Tidy::Seal) | None => return Ok(true),
             }

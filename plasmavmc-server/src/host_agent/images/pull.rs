@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::Images;
+use crate::api::ApiError;
 use crate::chain::chain;
 use crate::clock::wall_ms;
 use crate::failpoint;
@@ -450,6 +451,19 @@ async fn download(
     });
     let downloaded = downloads.await.map_err(|stopped| file_error(&path, stopped.into()))?;
     Ok(downloaded?)
+}
+
+impl From<PullError> for ApiError {
+    fn from(error: PullError) -> Self {
+        let (code, reason) = match &error {
+            PullError::NoPool(_) => (tonic::Code::NotFound, "POOL_NOT_FOUND"),
+            PullError::UnderWay(_) => (tonic::Code::Aborted, "UNDER_WAY"),
+            PullError::Size { .. } | PullError::Checksum { .. } => (tonic::Code::InvalidArgument, "WRONG_FILE"),
+            _ => (tonic::Code::Unavailable, "NOT_PULLED"),
+        };
+        let message = chain(&error);
+        ApiError::Pull { code, reason, message }
+    }
 }
 
 #[cfg(test)]

@@ -131,7 +131,7 @@ async fn launch_receiver(
         if let Some(why) = source.obstacle_in(&machine.describe().await?) {
             return Err(MigrationError::Unfit(why).into());
         }
-        keepers.before_receiving(start.id, &start.spec).await
+        Ok(keepers.before_receiving(start.id, &start.spec).await?)
     };
     if let Err(error) = checked.await {
         machine.kill().await?;

@@ -131,7 +131,7 @@ pub async fn start(
     start: Start,
 ) -> Result<Machine, Failed> {
     let started = async {
-        let is_replicated = keepers.before_start(&start).await?;
+        let is_replicated = keepers.before_start(start.id, &start.spec).await?;
         let _turn = provisioner.turns.take(start.id).await;
         let (_room, mut plan) = in_turn(&provisioner, &room, &start, provisioner.plan(&start)).await?;
         plan.placed.copies |= is_replicated;

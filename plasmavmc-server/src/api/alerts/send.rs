@@ -2,6 +2,7 @@
 //!
 //! Must never: put the address of the webhook or the password into an error.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use lettre::message::header::ContentType;
@@ -9,6 +10,7 @@ use lettre::transport::smtp::authentication::Credentials;
 use lettre::{SmtpTransport, Transport};
 use serde_json::json;
 
+use crate::api::LocalHost;
 use crate::store::{Alerts, Mail};
 
 const WITHIN: Duration = Duration::from_secs(10);
@@ -57,12 +59,12 @@ pub struct Delivered {
     pub problem: String,
 }
 
-pub async fn deliver(ways: &Alerts, message: Message) -> Delivered {
+pub async fn deliver(host: Arc<dyn LocalHost>, ways: &Alerts, message: Message) -> Delivered {
     let ways = ways.clone();
     let outcomes = tokio::task::spawn_blocking(move || {
         let posted = ways
             .webhook
-            .map(|url| post(&url, &message).map_err(|why| format!("the webhook failed: {why}")));
+            .map(|url| post(&*host, &url, &message).map_err(|why| format!("the webhook failed: {why}")));
         let mailed = ways
             .mail
             .map(|mail| send_mail(&mail, &message).map_err(|why| format!("the mail was not sent: {why}")));
@@ -80,13 +82,13 @@ pub async fn deliver(ways: &Alerts, message: Message) -> Delivered {
 }
 
 /// Slack and Mattermost read `text`, Discord `content`, and Gotify `title` and `message`.
-fn post(url: &str, message: &Message) -> Result<(), String> {
+fn post(host: &dyn LocalHost, url: &str, message: &Message) -> Result<(), String> {
     let text: String = message.text().chars().take(LONGEST).collect();
     let body = json!({
         "title": message.subject(), "text": text, "content": text, "message": text,
         "host": message.host, "begun": message.begun, "over": message.over,
     });
-    let agent = plasmavmc_storage::fetch::agent(url, WITHIN).map_err(|_| "its address is not valid")?;
+    let agent = host.http_client(url, WITHIN).ok_or("its address is not valid")?;
     // A redirect would turn it into a request without a body.
     let request = agent.post(url).config().max_redirects(0).build();
     let answer = request.content_type("application/json").send(body.to_string());

@@ -9,9 +9,9 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use super::{answers, machine_of};
-use crate::api::Member;
 use crate::api::error::ApiError;
 use crate::clock::wall_ms;
+use crate::host_agent::node::Host;
 
 /// For all questions together.
 const WITHIN: Duration = Duration::from_secs(5);
@@ -45,7 +45,7 @@ impl Asked<'_> {
     }
 }
 
-pub async fn describe(place: &Member, request: DescribeGuestRequest) -> Result<GuestInfo, ApiError> {
+pub async fn describe(place: &Host, request: DescribeGuestRequest) -> Result<GuestInfo, ApiError> {
     let (_, machine) = machine_of(place, &request.id)?;
     answers(&machine).await?;
     let guest = Asked {

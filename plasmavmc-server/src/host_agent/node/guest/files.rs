@@ -16,10 +16,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-use super::{Output, answers, machine_of, refused};
-use crate::api::Member;
+use super::{answers, machine_of, refused};
 use crate::api::connect::{QUEUE, TAKEN_WITHIN};
 use crate::api::error::ApiError;
+use crate::api::guest::Output;
+use crate::host_agent::node::Host;
 use crate::shares::Share;
 use crate::task;
 
@@ -68,7 +69,7 @@ fn failed(machine: &Machine, error: &FileError) -> ApiError {
 
 /// Reads a file of a guest on this host.
 pub async fn read(
-    place: &Member,
+    place: &Host,
     permit: Share,
     request: ReadGuestFileRequest,
 ) -> Result<Output<ReadGuestFileResponse>, ApiError> {
@@ -132,7 +133,7 @@ async fn send(
 
 /// Writes a file into a guest on this host.
 pub async fn write(
-    place: &Member,
+    place: &Host,
     permit: Share,
     first: WriteGuestFileRequest,
     input: Input,

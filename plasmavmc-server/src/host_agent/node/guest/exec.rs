@@ -5,16 +5,19 @@ use std::time::Duration;
 use futures::StreamExt;
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::qga::{Exec, ExecEnd, ExecOutcome};
-use plasmavmc_proto::api::{self, ExecInGuestRequest, ExecInGuestResponse, exec_end};
+use plasmavmc_proto::api;
+use plasmavmc_proto::api::{ExecInGuestRequest, ExecInGuestResponse, exec_end};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
-use super::{Output, answers, machine_of, refused};
-use crate::api::Member;
-use crate::api::connect::{PIECE_BYTES, QUEUE, TAKEN_WITHIN, no_connection};
+use super::{answers, machine_of, refused};
+use crate::api::connect::{PIECE_BYTES, QUEUE, TAKEN_WITHIN};
+use crate::api::console::no_connection;
 use crate::api::error::ApiError;
+use crate::api::guest::Output;
+use crate::host_agent::node::Host;
 use crate::shares::Share;
 use crate::task;
 
@@ -26,7 +29,7 @@ const OUTPUT_BYTES: usize = 2 << 20;
 /// Runs a program in a guest on this host. The answer begins as soon as the agent has answered, so that nobody repeats
 /// the call because the program takes long.
 pub async fn exec(
-    place: &Member,
+    place: &Host,
     mut permit: Share,
     request: ExecInGuestRequest,
 ) -> Result<Output<ExecInGuestResponse>, ApiError> {

@@ -2,15 +2,17 @@
 //!
 //! Must never: show the password, or more of the webhook than its host; send a stored password to another server.
 
+pub mod send;
+
 use http::Uri;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::alert_service_server::AlertService;
 use plasmavmc_proto::api::{self, GetAlertsRequest, SetAlertsRequest, TestAlertsRequest, TestAlertsResponse};
 use tonic::{Request, Response, Status};
 
+use self::send::{Message, deliver, prepare};
 use super::Api;
 use super::error::ApiError;
-use crate::alerts::send::{Message, deliver, prepare};
 use crate::store::{Alerts, Entry, Key, Mail, TheCluster, Transaction};
 
 fn stored(view: &ClusterView) -> Alerts {
@@ -114,6 +116,7 @@ impl AlertService for Api {
         let (ways, host) = backend.cache.read(|view| (stored(view), view.host_name(backend.host)));
         let begun = vec!["this is a test; nothing is wrong".to_owned()];
         let delivered = deliver(
+            self.place()?.local.clone(),
             &ways,
             Message {
                 host,
