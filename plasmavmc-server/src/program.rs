@@ -2,20 +2,22 @@
 //!
 //! It is not in `main.rs` so that the tests can have an identical program of their own whose failpoints can be armed.
 
-use std::io::{self, Write};
+use std::io;
+use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use crate::bridge::{self, BridgeError};
-use crate::config::{Command, Config, ConfigError, LogSettings, RecoverFlags};
-use crate::host_agent::instance::Instance;
-use crate::serve;
-use crate::task;
 use anstream::{AutoStream, ColorChoice};
 use anyhow::Context;
+use plasmavmc_host::agent::instance::Instance;
+use plasmavmc_store::task;
 use plasmavmc_types::InstanceNonce;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
+
+use crate::bridge::BridgeError;
+use crate::config::{Command, Config, ConfigError, LogSettings, RecoverFlags};
+use crate::{bridge, serve};
 
 /// The exit code for wrong settings, as in sysexits.
 const WRONG_SETTINGS: u8 = 78;

@@ -7,7 +7,8 @@
 
 use std::process::ExitCode;
 
-use plasmavmc_server::{failpoint, program};
+use plasmavmc_server::program;
+use plasmavmc_store::failpoint;
 
 fn main() -> ExitCode {
     if std::env::args_os()

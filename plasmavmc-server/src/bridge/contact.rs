@@ -3,18 +3,19 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use chainfire::transport::{self, ConnectOptions};
+use chainfire::transport;
+use chainfire::transport::ConnectOptions;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use plasmavmc_identity::Authority;
 use plasmavmc_proto::api::ClusterStatusRequest;
 use plasmavmc_proto::api::cluster_service_client::ClusterServiceClient;
+use plasmavmc_store::chain::chain;
 use plasmavmc_types::Address;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use super::BridgeError;
-use crate::chain::chain;
 use crate::config::{Config, is_unspecified};
 use crate::serve::identity_of;
 

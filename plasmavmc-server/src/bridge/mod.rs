@@ -11,8 +11,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use plasmavmc_net::NetError;
-use plasmavmc_net::bridge::{CardError, Change, FileChange, Keeper, LAN_BRIDGE, Settled, Stored};
-use plasmavmc_net::bridge::{card_for_bridge, gateway_through, other_ports};
+use plasmavmc_net::bridge::{
+    CardError, Change, FileChange, Keeper, LAN_BRIDGE, Settled, Stored, card_for_bridge, gateway_through, other_ports,
+};
 use plasmavmc_types::CardName;
 use serde::{Deserialize, Serialize};
 

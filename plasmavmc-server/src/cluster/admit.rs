@@ -10,14 +10,14 @@
 use chainfire::proto::StatusResponse;
 use chainfire::service::ClusterService as MemberService;
 use chainfire::wire::CallKind;
+use plasmavmc_api::{ApiError, ClusterError, Member, authority};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::visible::is_unconfirmed;
 use plasmavmc_proto::api::{AdmitRequest, AdmitResponse};
+use plasmavmc_store::{TheCluster, Transaction};
 use plasmavmc_types::{Address, Checks, HostId, HostName, HostRecord};
 
 use super::{records, tokens};
-use crate::api::{ApiError, ClusterError, Member, authority};
-use crate::store::{TheCluster, Transaction};
 
 /// The most voters a cluster has; more would only slow each write down.
 const VOTERS: usize = 5;

@@ -19,10 +19,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chainfire::node::Start;
-use chainfire::transport::{self, Accepts, ConnectOptions};
+use chainfire::transport;
+use chainfire::transport::{Accepts, ConnectOptions};
+use plasmavmc_api::{ApiError, ClusterError, Member, Membership, MembershipWatch};
 use plasmavmc_identity::{Authority, Invitation, connects_to};
 use plasmavmc_proto::api::cluster_service_client::ClusterServiceClient;
 use plasmavmc_proto::api::{AdmitRequest, AdmitResponse};
+use plasmavmc_store::chain::chain;
+use plasmavmc_store::task;
 use plasmavmc_types::{Address, HostRecord};
 use rustls::{ClientConfig, ServerConfig};
 use tokio::sync::{Mutex, watch};
@@ -30,11 +34,9 @@ use tonic::{Code, Request, Status};
 
 use super::member::{Joined, MemberError, Running, Starter};
 use super::presence::{Addresses, Presence, keep_only, own_ip, source_to};
-use super::records::{self, Refreshed};
-use crate::api::{ApiError, ClusterError, Member, Membership, MembershipWatch};
-use crate::chain::chain;
+use super::records;
+use super::records::Refreshed;
 use crate::config::Beginning;
-use crate::task;
 
 /// How long a member may take to admit this host.
 const ADMIT_WITHIN: Duration = Duration::from_secs(10);

@@ -4,10 +4,9 @@
 use std::sync::Arc;
 
 use chainfire::node::{Node, Phase};
+use plasmavmc_store::task;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-
-use crate::task;
 
 /// Follows the member until `stop`, then reports that it does not lead.
 pub fn follow(node: Node, stop: CancellationToken) -> watch::Receiver<bool> {

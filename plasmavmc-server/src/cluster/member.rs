@@ -20,11 +20,20 @@ use chainfire::kv::{Kv, Limits};
 use chainfire::node::{Node, NodeOptions, Start, StartError};
 use chainfire::raft::timing::Timing;
 use chainfire::service::{member_routes, only_http2, serve_connections};
-use chainfire::transport::{self, Accepts, BindError, Remote};
+use chainfire::transport;
+use chainfire::transport::{Accepts, BindError, Remote};
 use parking_lot::Mutex;
+use plasmavmc_api::{ApiError, Backend, Member, MemberParts, exposed, workflows};
+use plasmavmc_disks::layers::Disks;
+use plasmavmc_disks::operations;
+use plasmavmc_host::agent::{AgentConfig, AgentParts, CapacityRule, HostAgent, Pool};
+use plasmavmc_host::node;
+use plasmavmc_host::node::{HostParts, NodeService};
+use plasmavmc_host::package::Packages;
 use plasmavmc_identity::{Keyring, host_of};
 use plasmavmc_kvm::machine::Host;
 use plasmavmc_proto::node::add_node;
+use plasmavmc_store::{Cache, CommitLatency, KeepsNewer, TimedKv, task};
 use plasmavmc_types::{HostId, Invalid, Task};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -39,15 +48,8 @@ use super::presence::Presence;
 use super::reach::Peers;
 use super::{leadership, rotate};
 use crate::alerts::Alerter;
-use crate::api::{ApiError, Backend, Member, MemberParts, exposed, workflows};
 use crate::config::{Config, PoolKind};
 use crate::control::{Controller, Others};
-use crate::host_agent::disks::Disks;
-use crate::host_agent::node::{self, HostParts, NodeService};
-use crate::host_agent::{AgentConfig, AgentParts, CapacityRule, HostAgent, Pool, jobs};
-use crate::package::Packages;
-use crate::store::{Cache, CommitLatency, KeepsNewer, TimedKv};
-use crate::task;
 
 /// The most connections of other servers. Each server has a few, and one for every connection to a guest that it
 /// forwards: the API limits those to fewer than this, so that there is always room for the store.
@@ -91,7 +93,7 @@ pub enum MemberError {
     #[error("the address it listens on is none that can be advertised; say with --advertise where clients reach it")]
     Advertise(#[from] Invalid),
     #[error("the host agent: {0}")]
-    Agent(#[from] crate::host_agent::AgentError),
+    Agent(#[from] plasmavmc_host::agent::AgentError),
     #[error("a part of the server has died")]
     Died,
 }
@@ -356,10 +358,13 @@ impl Running {
 fn run_operations(place: &Arc<Member>, disks: Disks) {
     let engine = &place.backend.engine;
     let place = Arc::clone(place);
-    engine.spawn(jobs::schedule(place.backend.clone()));
+    engine.spawn(operations::schedule(place.backend.clone()));
     engine.serve(move |running, operation| match operation.task {
         Task::Workflow(_) => task::boxed(workflows::run(Arc::clone(&place), running)),
-        task => task::boxed(jobs::run(jobs::DiskJob::new(&place.backend, &disks, running), task)),
+        task => task::boxed(operations::run(
+            operations::DiskJob::new(&place.backend, &disks, running),
+            task,
+        )),
     });
 }
 

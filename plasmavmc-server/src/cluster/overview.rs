@@ -9,22 +9,22 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::{self, BoxStream};
-use futures::{FutureExt, StreamExt};
+use futures::stream::BoxStream;
+use futures::{FutureExt, StreamExt, stream};
 use parking_lot::Mutex;
+use plasmavmc_api::show::Showing;
+use plasmavmc_api::vms::service::hide_user_data;
+use plasmavmc_api::{ApiError, Backend, Member, hosts, operations, telemetry};
 use plasmavmc_core::scope::Scope;
-use plasmavmc_proto::api::{self, ClusterStatus, ListOperationsRequest, ListOperationsResponse, Overview, VmUsages};
+use plasmavmc_proto::api;
+use plasmavmc_proto::api::{ClusterStatus, ListOperationsRequest, ListOperationsResponse, Overview, VmUsages};
+use plasmavmc_store::{Changes, Key, task};
 use plasmavmc_types::{Role, VmId};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
 use super::status::status;
-use crate::api::show::Showing;
-use crate::api::vms::service::hide_user_data;
-use crate::api::{ApiError, Backend, Member, hosts, operations, telemetry};
-use crate::store::{Changes, Key};
-use crate::task;
 
 /// What changes with time alone is shown this late.
 const LOOK_EVERY: Duration = Duration::from_secs(1);

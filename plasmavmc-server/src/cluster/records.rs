@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use chainfire::kv::{Kv, KvError};
+use plasmavmc_api::{ApiError, free_private};
 use plasmavmc_core::view::{ClusterView, Stored};
+use plasmavmc_store::{ClusterConfig, Key, TheCluster, Transaction, WriteError, commit, row};
 use plasmavmc_types::{BridgeName, HostRecord, Invalid, Lan, Network, NetworkKind, ShortName};
 use tokio::sync::watch;
 
 use super::identity::HostIdentity;
 use super::presence::Addresses;
-use crate::api::{ApiError, free_private};
-use crate::store::{ClusterConfig, Key, TheCluster, Transaction, WriteError, commit, row};
 
 /// How long a founder may take to become the leader.
 const FOUND_WITHIN: Duration = Duration::from_secs(10);

@@ -4,14 +4,15 @@
 //! confirm that a silent host runs nothing; the removal is the durable record of that confirmation.
 
 use chainfire::service::ClusterService as MemberService;
+use plasmavmc_api::{ApiError, ClusterError, Member, find_host};
 use plasmavmc_core::view::{ClusterView, Heard, Stored};
-use plasmavmc_core::visible::{self, HostState};
+use plasmavmc_core::visible;
+use plasmavmc_core::visible::HostState;
+use plasmavmc_store::clock::wall_ms;
+use plasmavmc_store::{Key, Transaction, commit};
 use plasmavmc_types::{Decision, HostId, HostRecord, Session};
 
 use super::reach;
-use crate::api::{ApiError, ClusterError, Member, find_host};
-use crate::clock::wall_ms;
-use crate::store::{Key, Transaction, commit};
 
 /// The most VMs that a refusal names.
 const NAMED: usize = 5;

@@ -13,20 +13,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use plasmavmc_core::rekey::{self, Act, Held};
+use plasmavmc_api::{ApiError, ClusterError, Member};
+use plasmavmc_core::rekey;
+use plasmavmc_core::rekey::{Act, Held};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_identity::Authority;
 use plasmavmc_proto::node::AuthorityRequest;
+use plasmavmc_store::chain::chain;
+use plasmavmc_store::{ClusterConfig, Key, KeyChange, KeyStep, TheCluster, Transaction, peers};
 use plasmavmc_types::HostId;
 use rustls::ServerConfig;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
-
-use crate::api::{ApiError, ClusterError, Member};
-use crate::chain::chain;
-use crate::peers;
-use crate::store::{ClusterConfig, Key, KeyChange, KeyStep, TheCluster, Transaction};
 
 /// How long a host may take to answer.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(4);

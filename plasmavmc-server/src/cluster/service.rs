@@ -7,6 +7,8 @@ use chainfire::transport::Remote;
 use chainfire::wire::{CallKind, error_from_status};
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use plasmavmc_api::caller::{Caller, OnlyRead, scope_of};
+use plasmavmc_api::{ApiError, Member, MembershipWatch, member_of};
 use plasmavmc_core::scope::Scope;
 use plasmavmc_identity::Invitation;
 use plasmavmc_proto::api::cluster_service_server::ClusterService as Calls;
@@ -16,14 +18,12 @@ use plasmavmc_proto::api::{
     RotateAuthorityRequest, RotateAuthorityResponse, SetSshKeysRequest, SetSshKeysResponse, SetTimingsRequest,
     SetTimingsResponse, WatchOverviewRequest,
 };
+use plasmavmc_store::task;
 use tonic::{Request, Response, Status};
 
 use super::enrolment::Enrolment;
 use super::overview::Overviews;
 use super::{admit, remove, rotate, ssh_keys, status, timings, tokens};
-use crate::api::caller::{Caller, OnlyRead, scope_of};
-use crate::api::{ApiError, Member, MembershipWatch, member_of};
-use crate::task;
 
 /// The service. Clones share everything.
 #[derive(Debug, Clone)]

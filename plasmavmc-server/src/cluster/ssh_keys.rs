@@ -1,11 +1,11 @@
 //! The SSH keys that new VMs get if none are given for them.
 
+use plasmavmc_api::{ApiError, Backend};
 use plasmavmc_proto::api::SetSshKeysRequest;
+use plasmavmc_store::{ClusterConfig, Key, Transaction};
 use plasmavmc_types::{Checks, CloudInit, Invalid, Role, SshKey};
 
 use super::records::settings;
-use crate::api::{ApiError, Backend};
-use crate::store::{ClusterConfig, Key, Transaction};
 
 /// Adds and removes keys, which only an admin may do, and returns those that there are now.
 pub async fn set(backend: &Backend, role: Role, asked: &SetSshKeysRequest) -> Result<Vec<SshKey>, ApiError> {
@@ -46,8 +46,9 @@ fn changed(before: &[SshKey], asked: &SetSshKeysRequest) -> Result<Vec<SshKey>, 
 
 #[cfg(test)]
 mod tests {
+    use plasmavmc_api::played::Played;
+
     use super::*;
-    use crate::played::Played;
 
     #[tokio::test]
     async fn keys_are_added_and_removed_once_and_bad_ones_change_nothing() {

@@ -5,18 +5,18 @@ use std::time::Duration;
 use chainfire::kv::Consistency;
 use chainfire::service::ClusterService as MemberService;
 use chainfire::wire::CallKind;
+use plasmavmc_api::{ApiError, Member};
 use plasmavmc_core::protection::{Tolerance, Voter};
 use plasmavmc_core::scope::Scope;
 use plasmavmc_core::view::{ClusterView, Heard, HostView};
-use plasmavmc_core::visible::{self, HostState};
-use plasmavmc_core::{backups, protection};
+use plasmavmc_core::visible::HostState;
+use plasmavmc_core::{backups, protection, visible};
 use plasmavmc_proto::api::failure_tolerance::Verdict;
 use plasmavmc_proto::api::{ClusterMember, ClusterStatus, FailureTolerance, HostLease, HostLoss, Unprotected};
+use plasmavmc_store::{Key, row};
 use plasmavmc_types::VmState;
 
 use super::{reach, rotate};
-use crate::api::{ApiError, Member};
-use crate::store::{Key, row};
 
 /// A quorum that takes longer to answer counts as none.
 const QUORUM_WITHIN: Duration = Duration::from_secs(2);
@@ -101,7 +101,7 @@ fn of_view(view: &ClusterView, heard: &Heard) -> ClusterStatus {
         warnings.extend(facts.map(|warning| format!("host {name}: {warning}")));
     }
     warnings.extend(mixed_versions(view));
-    let problems = backups::problems(view, crate::clock::wall_ms()).into_values();
+    let problems = backups::problems(view, plasmavmc_store::clock::wall_ms()).into_values();
     let problems = problems.chain(plasmavmc_core::points::problems(view).into_values());
     warnings.extend(problems.map(|problem| problem.text));
     let vms: Vec<_> = view.vms.iter().filter(|(_, vm)| vm.record.is_some()).collect();

@@ -11,6 +11,7 @@ use chainfire::transport::{ConnectOptions, connect};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_identity::{Authority, Invitation, Secret};
 use plasmavmc_proto::api::add_cluster_service;
+use plasmavmc_store::{Entry, Transaction, User};
 use plasmavmc_types::{HostId, Role, UserName};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -20,7 +21,6 @@ use uuid::Uuid;
 use super::{ClusterService, Enrolment, Starter, rotate, tokens};
 use crate::config::Config;
 use crate::serve::identity_of;
-use crate::store::{Entry, Transaction, User};
 
 struct Server {
     enrolment: Arc<Enrolment>,

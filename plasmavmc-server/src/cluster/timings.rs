@@ -7,16 +7,16 @@
 //! heartbeats.
 
 use chainfire::node::Node;
+use plasmavmc_api::{ApiError, Backend, ClusterError};
 use plasmavmc_core::terms;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::visible::seconds;
 use plasmavmc_proto::api::{ClusterTimings, HostTimings, SetTimingsRequest, SetTimingsResponse};
+use plasmavmc_store::clock::wall_ms;
+use plasmavmc_store::{Cache, ClusterConfig, Key, Transaction};
 use plasmavmc_types::{Decision, Timings, TimingsFields};
 
 use super::records::settings;
-use crate::api::{ApiError, Backend, ClusterError};
-use crate::clock::wall_ms;
-use crate::store::{Cache, ClusterConfig, Key, Transaction};
 
 /// The kind of the recorded decision.
 const KIND: &str = "timings";
@@ -140,11 +140,11 @@ pub fn behind(view: &ClusterView) -> Vec<HostTimings> {
 mod tests {
     use std::time::Duration;
 
+    use plasmavmc_api::played::Played;
     use tonic::Code;
     use tonic_types::StatusExt;
 
     use super::*;
-    use crate::played::Played;
 
     fn asked(
         heartbeat_ms: Option<u64>,
@@ -274,7 +274,7 @@ mod tests {
 
     #[test]
     fn a_host_that_does_not_say_its_timings_is_upgraded_first() {
-        use crate::store::samples;
+        use plasmavmc_store::samples;
         let mut view = ClusterView::default();
         let host = view.hosts.entry(samples::host_id(2)).or_default();
         host.record = Some(plasmavmc_core::view::Stored::new(samples::host_record(), 1));

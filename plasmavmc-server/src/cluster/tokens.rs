@@ -3,13 +3,12 @@
 //!
 //! Must never: store, log or show a secret after it was handed out.
 
+use plasmavmc_api::{ApiError, Member, TokenError, authority};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_identity::{Invitation, Secret};
+use plasmavmc_store::clock::wall_ms;
+use plasmavmc_store::{Entry, Key, TheCluster, Token, Transaction};
 use plasmavmc_types::{TokenId, UserName};
-
-use crate::api::{ApiError, Member, TokenError, authority};
-use crate::clock::wall_ms;
-use crate::store::{Entry, Key, TheCluster, Token, Transaction};
 
 const DEFAULT_VALID_S: u32 = 3600;
 /// A lost token must not stay dangerous forever.

@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use chainfire::kv::Kv;
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_store::{Cache, Key, Transaction, commit};
 use tokio::time::Instant;
-
-use crate::store::{Cache, Key, Transaction, commit};
 
 /// Keys per transaction, because the size of a transaction is limited.
 const AT_ONCE: usize = 200;

@@ -33,10 +33,9 @@ use tokio_util::sync::CancellationToken;
 pub use step::{StepReport, step};
 pub use uptimes::OtherMembers;
 
-use crate::clock::{millis, wall_ms};
-use crate::store::{Cache, Key, row};
-use crate::task;
 use housekeeping::Housekeeping;
+use plasmavmc_store::clock::{millis, wall_ms};
+use plasmavmc_store::{Cache, Key, row, task};
 
 /// Changes within this time are handled together.
 const TOGETHER: Duration = Duration::from_millis(20);

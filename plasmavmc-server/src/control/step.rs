@@ -3,9 +3,7 @@
 use chainfire::kv::Kv;
 use futures::{StreamExt, stream};
 use plasmavmc_core::plan::ControlAction;
-
-use crate::failpoint;
-use crate::store::{WriteError, commit};
+use plasmavmc_store::{WriteError, commit, failpoint};
 
 /// Number of concurrent transactions: enough that many creations share the store's syncs.
 const AT_ONCE: usize = 32;

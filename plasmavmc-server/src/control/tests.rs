@@ -3,4 +3,6 @@
 mod forgetting;
 mod leading;
 mod life;
+mod members;
+mod played;
 mod uptimes;

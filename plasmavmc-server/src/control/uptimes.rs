@@ -18,12 +18,11 @@ use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use plasmavmc_core::uptimes::{Uptimes, are_wanted};
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_store::Cache;
+use plasmavmc_store::clock::millis;
 use plasmavmc_types::{Address, HostId};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
-
-use crate::clock::millis;
-use crate::store::Cache;
 
 /// A member that takes longer counts as dead. If the heartbeat interval is shorter, that is the limit.
 const ANSWERS_WITHIN: Duration = Duration::from_millis(700);

@@ -11,9 +11,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use plasmavmc_core::stored::Recovery;
 use plasmavmc_core::view::{ClusterView, VmView};
+use plasmavmc_store::{ClusterConfig, DecisionId, Entry, Key, TheCluster, row};
 use plasmavmc_types::{Copies, Decision, HostId, HostRecord, Session, SessionState};
-
-use crate::store::{ClusterConfig, DecisionId, Entry, Key, TheCluster, row};
 
 /// Why the stored data cannot be carried over.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
@@ -114,10 +113,10 @@ fn decision(own: HostId, recovery: Recovery, now_ms: u64) -> Decision {
 
 #[cfg(test)]
 mod tests {
+    use plasmavmc_store::samples;
     use plasmavmc_types::Incarnation;
 
     use super::*;
-    use crate::store::samples;
 
     fn stored() -> BTreeMap<Bytes, Bytes> {
         let all = samples::one_of_each();

@@ -15,16 +15,16 @@ use std::sync::Arc;
 
 use chainfire::kv::Limits;
 use chainfire::node::{KnownMember, RecoverError as StoreError, Survivor, finish_begun};
+use changes::{ChangesError, changes, read};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_identity::{Authority, Keyring};
+use plasmavmc_store::clock::wall_ms;
 use plasmavmc_types::Invalid;
 use rustls::ClientConfig;
 
-use crate::clock::wall_ms;
 use crate::cluster::{Addresses, HostIdentity, IdentityError, authority_in, own_ip, own_record};
 use crate::config::{Config, RecoverFlags};
 use crate::serve::{GroundError, claim_directory, identity_of};
-use changes::{ChangesError, changes, read};
 
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {

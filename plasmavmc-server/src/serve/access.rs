@@ -24,17 +24,16 @@ use futures::future::BoxFuture;
 use http::header::{CONTENT_TYPE, ORIGIN, TE};
 use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
+use plasmavmc_api::caller::Identity;
+use plasmavmc_api::{ApiError, Backend, MembershipWatch, member_of};
 use plasmavmc_core::scope::Scope;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_identity::{Secret, host_of};
+use plasmavmc_store::User;
+use plasmavmc_store::clock::wall_ms;
 use plasmavmc_types::{Role, TokenId, UserName};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
-
-use crate::api::caller::Identity;
-use crate::api::{ApiError, Backend, MembershipWatch, member_of};
-use crate::clock::wall_ms;
-use crate::store::User;
 
 /// How long to wait for a user who was created on another server a moment ago.
 const KNOWN_WITHIN: Duration = Duration::from_millis(500);

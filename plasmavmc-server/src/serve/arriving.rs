@@ -4,12 +4,11 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use futures::{Stream, StreamExt, TryStreamExt, stream};
+use plasmavmc_api::ApiError;
+use plasmavmc_api::shares::Share;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Status;
-
-use crate::api::ApiError;
-use crate::shares::Share;
 
 /// Memory for all incomplete requests together.
 pub const KEPT_BYTES: usize = 64 << 20;
@@ -54,8 +53,9 @@ async fn receive(body: Body, mut share: Share) -> Result<impl Stream<Item = Resu
 mod tests {
     use std::convert::Infallible;
 
+    use plasmavmc_api::shares::Stock;
+
     use super::*;
-    use crate::shares::Stock;
 
     async fn refusal(stock: &Stock, parts: impl Stream<Item = &'static [u8]> + Send + 'static) -> Option<Status> {
         let body = Body::from_stream(parts.map(|part| Ok::<_, Infallible>(Bytes::from_static(part))));

@@ -24,11 +24,10 @@ use tonic::{Code, Status};
 pub use target::{Field, Target, fields, passing};
 
 use super::access::Needs;
-use crate::api::one_line::one_line;
-use crate::api::{MembershipWatch, member_of};
-use crate::clock::wall_ms;
-use crate::store::{AuditRecord, CallOutcome, DecisionId, Entry, Transaction, commit};
-use crate::task;
+use plasmavmc_api::one_line::one_line;
+use plasmavmc_api::{MembershipWatch, member_of};
+use plasmavmc_store::clock::wall_ms;
+use plasmavmc_store::{AuditRecord, CallOutcome, DecisionId, Entry, Transaction, commit, task};
 
 /// Notes that wait for the store. More are only in the journal.
 const QUEUE: usize = 1000;

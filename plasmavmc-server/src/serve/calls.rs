@@ -12,6 +12,9 @@ use axum::response::{IntoResponse, Response};
 use chainfire::transport::Remote;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use plasmavmc_api::caller::{Identity, OnlyRead};
+use plasmavmc_api::shares::Stock;
+use plasmavmc_api::{ApiError, BrowserError, MembershipWatch, member_of};
 use plasmavmc_proto::convert::code::code_name;
 use plasmavmc_types::Role;
 use tokio::time::Instant;
@@ -20,14 +23,11 @@ use tonic::{Code, Status};
 use tracing::Instrument;
 use uuid::Uuid;
 
-use super::access::{self, Needs, Side, browser};
-use super::audit::{self, Audit, Field};
+use super::access::{Needs, Side, browser};
+use super::audit::{Audit, Field};
 use super::methods::{Method, Methods};
 use super::metrics::Metrics;
-use super::{arriving, guests};
-use crate::api::caller::{Identity, OnlyRead};
-use crate::api::{ApiError, BrowserError, MembershipWatch, member_of};
-use crate::shares::Stock;
+use super::{access, arriving, audit, guests};
 
 /// Callers may send an id of their own, which then appears in the log.
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");

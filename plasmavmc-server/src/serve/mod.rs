@@ -31,7 +31,8 @@ use std::time::Duration;
 
 use chainfire::node::Phase;
 use chainfire::service::{serve_connections, serve_local_connections};
-use chainfire::transport::{self, Accepts, BindError};
+use chainfire::transport;
+use chainfire::transport::{Accepts, BindError};
 use plasmavmc_kvm::guard_client::GuardClient;
 use plasmavmc_kvm::machine::Host;
 use plasmavmc_kvm::qemu::Qemu;
@@ -42,11 +43,11 @@ use tokio_util::sync::CancellationToken;
 
 pub use ground::{GroundError, prepare as claim_directory};
 
-use crate::api::{ApiError, member_of};
 use crate::cluster::{ClusterService, Enrolment, HostIdentity, IdentityError, MemberError, Starter, identity};
 use crate::config::{Beginning, Config};
-use crate::task;
 use names::Names;
+use plasmavmc_api::{ApiError, member_of};
+use plasmavmc_store::task;
 use ports::ClientPort;
 
 /// The most connections of clients.

@@ -21,9 +21,9 @@ use axum::response::Response;
 use http::StatusCode;
 use http::header::{HOST, ORIGIN};
 use http::uri::Authority;
+use plasmavmc_api::ApiError;
 
 use super::calls::refusal;
-use crate::api::ApiError;
 use crate::config::{CalledName, Config};
 
 /// Domains that nobody can register: reserved (RFC 6761, RFC 8375, .internal), or left to private networks permanently.

@@ -7,12 +7,12 @@ use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Redirect, Response};
 use chainfire::transport::Remote;
-use http::header::{self, HeaderValue};
-use http::{Method, StatusCode};
+use http::header::HeaderValue;
+use http::{Method, StatusCode, header};
+use plasmavmc_api::{MembershipWatch, member_of};
 
 use super::access::is_local;
 use super::names::called;
-use crate::api::{MembershipWatch, member_of};
 
 /// The terminal sets styles, and the screen makes its cursors from data. `connect-src` follows.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' data:; \

@@ -7,6 +7,8 @@ use axum::middleware::from_fn_with_state;
 use axum::routing::{any, get};
 use chainfire::kv::{Consistency, GetAnswer, Key, Kv, KvError, RangeAnswer, RangeQuery, Txn, TxnAnswer, WatchStream};
 use chainfire::service::KvService;
+use plasmavmc_api::shares::Stock;
+use plasmavmc_api::{Api, MembershipWatch, member_of};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::alert_service_server::AlertServiceServer;
 use plasmavmc_proto::api::backup_service_server::BackupServiceServer;
@@ -24,6 +26,7 @@ use plasmavmc_proto::api::upgrade_service_server::UpgradeServiceServer;
 use plasmavmc_proto::api::user_service_server::UserServiceServer;
 use plasmavmc_proto::api::vm_service_server::VmServiceServer;
 use plasmavmc_proto::api::volume_service_server::VolumeServiceServer;
+use plasmavmc_store::task;
 use tokio_util::sync::CancellationToken;
 use tonic::server::NamedService;
 use tonic::service::Routes;
@@ -32,17 +35,13 @@ use tonic_health::server::HealthReporter;
 use tonic_web::GrpcWebLayer;
 use tower::ServiceExt as _;
 
-use super::arriving;
-use super::audit::{self, Audit};
-use super::calls::{self, Calls};
+use super::audit::Audit;
+use super::calls::Calls;
 use super::methods::Methods;
 use super::metrics::Metrics;
-use super::names::{self, Names};
-use super::{page, sockets};
-use crate::api::{Api, MembershipWatch, member_of};
+use super::names::Names;
+use super::{arriving, audit, calls, names, page, sockets};
 use crate::cluster::ClusterService;
-use crate::shares::Stock;
-use crate::task;
 
 /// The largest request about one object.
 const LARGEST_REQUEST: usize = 1 << 20;

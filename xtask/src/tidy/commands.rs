@@ -4,7 +4,7 @@
 use super::Breach;
 use super::source::Source;
 
-const CRATES: [&str; 3] = ["types", "core", "server"];
+const CRATES: [&str; 7] = ["types", "core", "store", "api", "disks", "host", "server"];
 /// What `plasmavmc-server` itself prints on a terminal.
 const TERMINAL: [&str; 5] = ["bridge/", "config/", "program.rs", "recover/", "serve/mod.rs"];
 

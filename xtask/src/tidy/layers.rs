@@ -36,6 +36,10 @@ const EVERYTHING_BELOW_SERVER: &[&str] = &[
     "plasmavmc-proto",
     "plasmavmc-web",
     "chainfire",
+    "plasmavmc-store",
+    "plasmavmc-api",
+    "plasmavmc-disks",
+    "plasmavmc-host",
 ];
 const RUNTIMES_AND_STORES: &[&str] = &["tokio", "mio", "tonic", "hyper", "openraft", "raft-log", "sled", "rand"];
 const STORES_AND_SERVERS: &[&str] = &["tonic", "hyper", "openraft", "raft-log", "sled", "rand"];
@@ -131,6 +135,60 @@ const LAYERS: &[Layer] = &[
         workspace: &["plasmavmc-proto", "plasmavmc-identity", TYPES],
         external: None,
         never: STORES,
+    },
+    Layer {
+        name: "plasmavmc-store",
+        workspace: &[TYPES, "chainfire", "plasmavmc-core", "plasmavmc-proto"],
+        external: None,
+        never: &["rustic_core"],
+    },
+    Layer {
+        name: "plasmavmc-api",
+        workspace: &[
+            TYPES,
+            "chainfire",
+            "plasmavmc-core",
+            "plasmavmc-proto",
+            "plasmavmc-store",
+            "plasmavmc-identity",
+        ],
+        external: None,
+        // Converts, asks core, and commits or forwards. It touches no QEMU, pool or repository.
+        never: &["plasmavmc-kvm", "plasmavmc-disks", "plasmavmc-host", "rustic_core"],
+    },
+    Layer {
+        name: "plasmavmc-disks",
+        workspace: &[
+            TYPES,
+            "chainfire",
+            "plasmavmc-core",
+            "plasmavmc-proto",
+            "plasmavmc-store",
+            "plasmavmc-api",
+            "plasmavmc-kvm",
+            "plasmavmc-storage",
+        ],
+        external: None,
+        never: &["rustic_core"],
+    },
+    Layer {
+        name: "plasmavmc-host",
+        workspace: &[
+            TYPES,
+            "chainfire",
+            "plasmavmc-core",
+            "plasmavmc-proto",
+            "plasmavmc-store",
+            "plasmavmc-api",
+            "plasmavmc-disks",
+            "plasmavmc-kvm",
+            "plasmavmc-storage",
+            "plasmavmc-guard",
+            "plasmavmc-net",
+            "plasmavmc-identity",
+        ],
+        external: None,
+        never: &["rustic_core"],
     },
     Layer {
         name: "plasmavmc-server",

@@ -1,13 +1,13 @@
 //! The number of stored decisions, requests, tokens and audit records is limited.
 
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_store::clock::wall_ms;
+use plasmavmc_store::samples::audit_record;
+use plasmavmc_store::{AuditRecord, CallOutcome, DecisionId, Entry, Request, Token, Transaction};
 use plasmavmc_types::{Decision, RequestId, TokenId};
 
-use crate::clock::wall_ms;
+use super::played::Played;
 use crate::control::housekeeping::{CALLS_KEPT, DECISIONS_KEPT, REFUSALS_KEPT, REQUESTS_KEPT};
-use crate::played::Played;
-use crate::store::samples::audit_record;
-use crate::store::{AuditRecord, CallOutcome, DecisionId, Entry, Request, Token, Transaction};
 
 const HOUR_MS: u64 = 3600 * 1000;
 const DAY_MS: u64 = 24 * HOUR_MS;

@@ -3,17 +3,18 @@
 use std::time::Duration;
 
 use chainfire::kv::KvError;
+use plasmavmc_api::caller::Caller;
+use plasmavmc_api::played::Fault;
+use plasmavmc_api::vms::create;
 use plasmavmc_core::plan::{ControlAction, plan};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
+use plasmavmc_store::clock::wall_ms;
 use plasmavmc_types::{Incarnation, VmId};
 use tokio::time::Instant;
 
-use crate::api::caller::Caller;
-use crate::api::vms::create;
-use crate::clock::wall_ms;
+use super::played::Played;
 use crate::control::{StepReport, step};
-use crate::played::{Fault, Played};
 
 /// Enough time for many rounds of a controller.
 const WHILE: Duration = Duration::from_secs(5);

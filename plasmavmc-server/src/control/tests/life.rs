@@ -4,20 +4,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use plasmavmc_api::caller::Caller;
+use plasmavmc_api::played::Fault;
+use plasmavmc_api::requests::Asked;
+use plasmavmc_api::vms::act::{Order, act};
+use plasmavmc_api::vms::{create, update};
+use plasmavmc_api::{ApiError, Backend};
 use plasmavmc_core::view::{ClusterView, VmView};
 use plasmavmc_proto::api;
+use plasmavmc_store::{Key, Transaction};
 use plasmavmc_types::{HostId, HostMode, ObservedState, OperationKind, PowerWanted, VmId};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tonic::Code;
 
-use crate::api::caller::Caller;
-use crate::api::requests::Asked;
-use crate::api::vms::act::{Order, act};
-use crate::api::vms::{create, update};
-use crate::api::{ApiError, Backend};
-use crate::played::{Fault, Led, Played};
-use crate::store::{Key, Transaction};
+use super::played::{Led, Played};
 
 const SEEDS: u64 = 12;
 const CLIENTS: u64 = 4;

@@ -4,15 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chainfire::kv::Kv;
+use plasmavmc_api::played::SOON;
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_store::Cache;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::super::uptimes::{Asking, Known};
-use super::super::{OtherMembers, Others};
-use crate::played::{Led, Played, SOON, Says};
-use crate::store::Cache;
+use super::members::Says;
+use super::played::{Led, Played};
+use crate::control::uptimes::{Asking, Known};
+use crate::control::{OtherMembers, Others};
 
 const FIRST: &str = "127.0.0.1:50051";
 const SECOND: &str = "127.0.0.2:50051";
@@ -25,7 +27,7 @@ async fn restarted() -> (Played, CancellationToken) {
     cluster.hosts_leave();
     tokio::time::sleep(Duration::from_millis(100)).await;
     let stop = CancellationToken::new();
-    cluster.cache = Cache::start(Arc::clone(&cluster.store) as Arc<dyn Kv>, stop.clone());
+    cluster.inner.cache = Cache::start(Arc::clone(&cluster.store) as Arc<dyn Kv>, stop.clone());
     cluster.cache.listed(SOON).await.unwrap();
     tokio::time::sleep(Duration::from_millis(10)).await;
     assert!(cluster.cache.listens_since().is_some());

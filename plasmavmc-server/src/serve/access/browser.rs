@@ -5,18 +5,18 @@ use std::time::Duration;
 
 use http::header::{AUTHORIZATION, COOKIE};
 use http::{HeaderMap, HeaderValue};
+use plasmavmc_api::caller::{Browser, Identity};
+use plasmavmc_api::{ApiError, BrowserError, Member};
 use plasmavmc_core::logins::{Holder, holder};
 use plasmavmc_core::scope::Scope;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_identity::Secret;
+use plasmavmc_store::clock::wall_ms;
+use plasmavmc_store::{LoginKind, LoginOwner};
 use plasmavmc_types::{Role, TokenId};
 use tokio::time::timeout;
 
 use super::KNOWN_WITHIN;
-use crate::api::caller::{Browser, Identity};
-use crate::api::{ApiError, BrowserError, Member};
-use crate::clock::wall_ms;
-use crate::store::{LoginKind, LoginOwner};
 
 pub const SCHEME: &str = "Browser ";
 /// A login also ends by time alone, when nothing is written.

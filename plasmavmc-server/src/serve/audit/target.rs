@@ -10,13 +10,13 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
+use plasmavmc_api::one_line::one_line;
 use prost::Message;
 use prost_types::field_descriptor_proto::Type;
 use prost_types::{DescriptorProto, FileDescriptorSet};
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::api::one_line::one_line;
 use crate::serve::ports::LARGEST_ENVIRONMENT;
 
 /// The longest name that is kept.

@@ -4,13 +4,15 @@ use std::net::SocketAddr;
 
 use axum::middleware::from_fn_with_state;
 use chainfire::transport::{Accepts, ConnectOptions, connect};
+use plasmavmc_api::Member;
+use plasmavmc_api::shares::Stock;
 use plasmavmc_core::stored::{Amounts, Limits};
 use plasmavmc_identity::{Invitation, Secret, connects_to};
+use plasmavmc_proto::api;
 use plasmavmc_proto::api::cluster_service_client::ClusterServiceClient;
 use plasmavmc_proto::api::user_service_client::UserServiceClient;
-use plasmavmc_proto::api::{
-    self, CreateTokenRequest, CreateUserRequest, DeleteUserRequest, WatchVmsRequest, WhoAmIRequest,
-};
+use plasmavmc_proto::api::{CreateTokenRequest, CreateUserRequest, DeleteUserRequest, WatchVmsRequest, WhoAmIRequest};
+use plasmavmc_store::{Entry, Transaction, User, samples};
 use plasmavmc_types::{HostId, LabelKey, LabelValue, Role, UserName, VmRecord};
 use prost::Message as _;
 use prost_types::{FieldDescriptorProto, FileDescriptorSet};
@@ -19,13 +21,10 @@ use tonic::transport::Channel;
 use tonic::{Request, Streaming};
 
 use super::*;
-use crate::api::Member;
 use crate::serve::access::{Needs, needs};
 use crate::serve::audit::Audit;
 use crate::serve::calls::{Calls, around};
 use crate::serve::metrics::Metrics;
-use crate::shares::Stock;
-use crate::store::{Entry, Transaction, User, samples};
 
 impl Port {
     fn member(&self) -> Arc<Member> {

@@ -1,11 +1,12 @@
 //! Who did what, through a real port.
 
 use plasmavmc_identity::Invitation;
+use plasmavmc_proto::api;
 use plasmavmc_proto::api::cluster_service_client::ClusterServiceClient;
 use plasmavmc_proto::api::event_service_client::EventServiceClient;
 use plasmavmc_proto::api::user_service_client::UserServiceClient;
 use plasmavmc_proto::api::{
-    self, CreateUserRequest, CreateVmRequest, DeleteUserRequest, DeleteVmRequest, SetSshKeysRequest, WatchEventsRequest,
+    CreateUserRequest, CreateVmRequest, DeleteUserRequest, DeleteVmRequest, SetSshKeysRequest, WatchEventsRequest,
 };
 use tonic::{Request, Streaming};
 

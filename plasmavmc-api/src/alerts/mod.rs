@@ -1,0 +1,171 @@
+//! `plasmavmc.AlertService`.
+//!
+//! Must never: show the password, or more of the webhook than its host; send a stored password to another server.
+
+pub mod send;
+
+use http::Uri;
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_proto::api;
+use plasmavmc_proto::api::alert_service_server::AlertService;
+use plasmavmc_proto::api::{GetAlertsRequest, SetAlertsRequest, TestAlertsRequest, TestAlertsResponse};
+use plasmavmc_store::{Alerts, Entry, Key, Mail, TheCluster, Transaction};
+use tonic::{Request, Response, Status};
+
+use self::send::{Message, deliver, prepare};
+use crate::Api;
+use crate::error::ApiError;
+
+fn stored(view: &ClusterView) -> Alerts {
+    let known = view.alerts.get(&TheCluster);
+    known.map(|known| known.value.clone()).unwrap_or_default()
+}
+
+/// `None`: it is no address of a webhook.
+fn site_of(webhook: &str) -> Option<String> {
+    let uri: Uri = webhook.parse().ok()?;
+    let scheme = uri.scheme_str().filter(|scheme| ["http", "https"].contains(scheme))?;
+    Some(format!("{scheme}://{}", uri.host()?))
+}
+
+fn shown(alerts: Alerts) -> api::Alerts {
+    let mail = |Mail {
+                    server, user, from, to, ..
+                }| api::Mail {
+        server,
+        user,
+        password: String::new(),
+        from,
+        to,
+    };
+    api::Alerts {
+        webhook: alerts.webhook.as_deref().and_then(site_of).unwrap_or_default(),
+        mail: alerts.mail.map(mail),
+        open: alerts.open.into_values().collect(),
+        problem: alerts.problem,
+    }
+}
+
+fn changed(mut alerts: Alerts, request: SetAlertsRequest) -> Result<Alerts, ApiError> {
+    if let Some(webhook) = request.webhook {
+        if !webhook.is_empty() && site_of(&webhook).is_none() {
+            return Err(ApiError::Field {
+                field: "webhook".to_owned(),
+                problem: "is no address that begins with https:// or http://".to_owned(),
+            });
+        }
+        alerts.webhook = Some(webhook).filter(|webhook| !webhook.is_empty());
+    }
+    if let Some(api::Mail {
+        server,
+        user,
+        mut password,
+        from,
+        to,
+    }) = request.mail
+    {
+        let same = alerts
+            .mail
+            .take()
+            .filter(|known| known.server == server && known.user == user);
+        if let Some(known) = same.filter(|_| password.is_empty()) {
+            password = known.password;
+        }
+        alerts.mail = Some(Mail {
+            server,
+            user,
+            password,
+            from,
+            to,
+        })
+        .filter(|mail| !mail.server.is_empty());
+    }
+    if let Some(Err((field, problem))) = alerts.mail.as_ref().map(|mail| prepare(mail, &Message::default())) {
+        return Err(ApiError::Field {
+            field: format!("mail.{field}"),
+            problem,
+        });
+    }
+    if alerts.webhook.is_none() && alerts.mail.is_none() {
+        alerts.open.clear();
+    }
+    alerts.problem.clear();
+    Ok(alerts)
+}
+
+#[tonic::async_trait]
+impl AlertService for Api {
+    async fn get_alerts(&self, request: Request<GetAlertsRequest>) -> Result<Response<api::Alerts>, Status> {
+        let backend = self.backend(&request)?;
+        backend.catch_up().await?;
+        Ok(Response::new(shown(backend.cache.read(stored))))
+    }
+
+    async fn set_alerts(&self, request: Request<SetAlertsRequest>) -> Result<Response<api::Alerts>, Status> {
+        let backend = self.backend(&request)?;
+        let set = backend.change_to(|view| {
+            let next = changed(stored(view), request.get_ref().clone())?;
+            let write = Transaction::new().expect_seen(Key::Alerts(TheCluster), view.alerts.get(&TheCluster));
+            Ok((Some(write.put(Entry::Alerts(TheCluster, next.clone()))), next))
+        });
+        Ok(Response::new(shown(set.await?)))
+    }
+
+    async fn test_alerts(&self, request: Request<TestAlertsRequest>) -> Result<Response<TestAlertsResponse>, Status> {
+        let backend = self.backend(&request)?;
+        backend.catch_up().await?;
+        let (ways, host) = backend.cache.read(|view| (stored(view), view.host_name(backend.host)));
+        let begun = vec!["this is a test; nothing is wrong".to_owned()];
+        let delivered = deliver(
+            self.place()?.local.clone(),
+            &ways,
+            Message {
+                host,
+                begun,
+                over: Vec::new(),
+            },
+        )
+        .await;
+        let problem = match (delivered.has_arrived, delivered.problem.as_str()) {
+            (true, "") => return Ok(Response::new(TestAlertsResponse {})),
+            (false, "") => "alerts go nowhere yet: set a webhook or a mail server first".to_owned(),
+            _ => delivered.problem,
+        };
+        Err(ApiError::AlertNotSent(problem).into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secrets_are_not_shown_and_the_password_goes_to_no_other_server() {
+        let request = |server: &str, password: &str| SetAlertsRequest {
+            webhook: Some("https://me:rosebud@chat.lan/rosebud".to_owned()),
+            mail: Some(api::Mail {
+                server: server.to_owned(),
+                user: "me".to_owned(),
+                password: password.to_owned(),
+                from: "vms@example.org".to_owned(),
+                to: vec!["me@example.org".to_owned()],
+            }),
+        };
+        let first = changed(Alerts::default(), request("smtps://one.lan", "rosebud")).unwrap();
+        assert!(!format!("{:?}", shown(first.clone())).contains("rosebud"));
+        let password = |server| {
+            changed(first.clone(), request(server, ""))
+                .unwrap()
+                .mail
+                .unwrap()
+                .password
+        };
+        assert_eq!(
+            [password("smtps://one.lan"), password("smtps://other.lan")],
+            ["rosebud", ""]
+        );
+        for wrong in ["one.lan", "smtps://me:rosebud@one.lan"] {
+            assert!(changed(first.clone(), request(wrong, "")).is_err(), "{wrong}");
+        }
+    }
+}

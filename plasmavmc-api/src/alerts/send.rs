@@ -1,0 +1,145 @@
+//! Delivers a message by webhook and by mail.
+//!
+//! Must never: put the address of the webhook or the password into an error.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use lettre::message::header::ContentType;
+use lettre::transport::smtp::authentication::Credentials;
+use lettre::{SmtpTransport, Transport};
+use plasmavmc_store::{Alerts, Mail};
+use serde_json::json;
+
+use crate::LocalHost;
+
+const WITHIN: Duration = Duration::from_secs(10);
+/// Chat services take no more.
+const LONGEST: usize = 1900;
+
+/// What people are told.
+#[derive(Debug, Clone, Default)]
+pub struct Message {
+    /// The host that sends it.
+    pub host: String,
+    pub begun: Vec<String>,
+    pub over: Vec<String>,
+}
+
+impl Message {
+    fn lines(&self) -> Vec<String> {
+        let over = self.over.iter().map(|text| format!("over: {text}"));
+        self.begun.iter().cloned().chain(over).collect()
+    }
+
+    fn subject(&self) -> String {
+        let lines = self.lines();
+        let first: String = lines
+            .first()
+            .into_iter()
+            .flat_map(|line| line.chars())
+            .take(100)
+            .collect();
+        match lines.len() {
+            0 | 1 => format!("PlasmaVMC: {first}"),
+            all => format!("PlasmaVMC: {first}, and {} more", all - 1),
+        }
+    }
+
+    fn text(&self) -> String {
+        format!("{}\n\nFrom PlasmaVMC on {}.\n", self.lines().join("\n"), self.host)
+    }
+}
+
+/// How a delivery has ended.
+#[derive(Debug, Default)]
+pub struct Delivered {
+    pub has_arrived: bool,
+    /// Why it has not arrived everywhere.
+    pub problem: String,
+}
+
+pub async fn deliver(host: Arc<dyn LocalHost>, ways: &Alerts, message: Message) -> Delivered {
+    let ways = ways.clone();
+    let outcomes = tokio::task::spawn_blocking(move || {
+        let posted = ways
+            .webhook
+            .map(|url| post(&*host, &url, &message).map_err(|why| format!("the webhook failed: {why}")));
+        let mailed = ways
+            .mail
+            .map(|mail| send_mail(&mail, &message).map_err(|why| format!("the mail was not sent: {why}")));
+        posted.into_iter().chain(mailed).collect()
+    });
+    let outcomes: Vec<Result<(), String>> = outcomes.await.unwrap_or_else(|error| vec![Err(error.to_string())]);
+    Delivered {
+        has_arrived: outcomes.iter().any(Result::is_ok),
+        problem: outcomes
+            .into_iter()
+            .filter_map(Result::err)
+            .collect::<Vec<_>>()
+            .join("; "),
+    }
+}
+
+/// Slack and Mattermost read `text`, Discord `content`, and Gotify `title` and `message`.
+fn post(host: &dyn LocalHost, url: &str, message: &Message) -> Result<(), String> {
+    let text: String = message.text().chars().take(LONGEST).collect();
+    let body = json!({
+        "title": message.subject(), "text": text, "content": text, "message": text,
+        "host": message.host, "begun": message.begun, "over": message.over,
+    });
+    let agent = host.http_client(url, WITHIN).ok_or("its address is not valid")?;
+    // A redirect would turn it into a request without a body.
+    let request = agent.post(url).config().max_redirects(0).build();
+    let answer = request.content_type("application/json").send(body.to_string());
+    match answer
+        .map_err(|error| error.to_string().replace(url, "its address"))?
+        .status()
+    {
+        status if status.is_success() => Ok(()),
+        status => Err(format!("it has answered {status}")),
+    }
+}
+
+/// The connection for these settings, and a mail with their sender and recipients. The error names the wrong field.
+pub fn prepare(mail: &Mail, message: &Message) -> Result<(SmtpTransport, lettre::Message), (&'static str, String)> {
+    if mail.server.contains('@') {
+        return Err((
+            "server",
+            "contains a login: give the user and the password in their own fields".to_owned(),
+        ));
+    }
+    let example = |_| {
+        (
+            "server",
+            "is no address such as smtps://HOST or smtp://HOST:587?tls=required".to_owned(),
+        )
+    };
+    let mut server = SmtpTransport::from_url(&mail.server)
+        .map_err(example)?
+        .timeout(Some(WITHIN));
+    if !mail.user.is_empty() {
+        server = server.credentials(Credentials::new(mail.user.clone(), mail.password.clone()));
+    }
+    let mailbox = |field, text: &String| {
+        text.parse()
+            .map_err(|_| (field, format!("has {text:?}, which is no mail address")))
+    };
+    let mut head = lettre::Message::builder().from(mailbox("from", &mail.from)?);
+    for to in &mail.to {
+        head = head.to(mailbox("to", to)?);
+    }
+    let head = head
+        .subject(message.subject())
+        .message_id(None)
+        .header(ContentType::TEXT_PLAIN);
+    let whole = head
+        .body(message.text())
+        .map_err(|_| ("to", "is empty: say who gets the mail".to_owned()))?;
+    Ok((server.build(), whole))
+}
+
+fn send_mail(mail: &Mail, message: &Message) -> Result<(), String> {
+    let (server, whole) = prepare(mail, message).map_err(|(field, problem)| format!("{field} {problem}"))?;
+    server.send(&whole).map(drop).map_err(|error| error.to_string())
+}

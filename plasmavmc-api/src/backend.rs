@@ -1,0 +1,265 @@
+//! What calls work with: the store, its cache, and the limits of this server.
+//!
+//! Must never: answer from a cache that lacks changes acknowledged before the call (unless the caller asked for
+//! `stale`), or wait longer than the caller does.
+
+use std::future::pending;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use chainfire::kv::Kv;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use futures::{FutureExt, StreamExt};
+use plasmavmc_core::operations;
+use plasmavmc_core::scope::Scope;
+use plasmavmc_core::view::{ClusterView, Heard};
+use plasmavmc_store::clock::wall_ms;
+use plasmavmc_store::{Cache, Engine, Store, Transaction};
+use plasmavmc_types::{HostId, Invalid, OperationId, Requester, Task, VmId, VmRef};
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+use tonic::metadata::MetadataValue;
+use uuid::Uuid;
+
+use crate::error::ApiError;
+use crate::numbers::Numbers;
+use crate::shares::{Share, Stock};
+
+/// How long to wait for a host that was admitted by another server a moment ago.
+const HOST_KNOWN_WITHIN: Duration = Duration::from_millis(500);
+
+/// The most open watches of VMs, events and operations on one server.
+const WATCHES: usize = 1000;
+/// The most plans of environments that wait for their turn, each with its request.
+const PLANS: usize = 32;
+/// How many watches read the history of the store at the same time.
+const REPLAYS: usize = 4;
+/// The most open consoles. Operators need them when something is wrong, so watches do not count against this limit.
+const CONSOLES: usize = 1000;
+/// The most connections to guests that other servers forward to this one. Exposed ports may have many, so these do not
+/// count as consoles.
+const CONNECTIONS: usize = 4000;
+
+const REQUESTER_HEADER: &str = "plasmavmc-requester-bin";
+
+/// Shared by all calls. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct Backend {
+    pub store: Store,
+    /// The host of this server.
+    pub host: HostId,
+    pub numbers: Numbers,
+    /// Ends every stream.
+    pub stop: CancellationToken,
+    /// How many members of the store vote.
+    pub voters: watch::Receiver<usize>,
+    pub engine: Engine,
+    /// Held while an environment is planned, which keeps a processor busy.
+    pub planning: Arc<tokio::sync::Mutex<()>>,
+    /// Held while the history of the store is read, which takes megabytes.
+    pub replaying: Arc<Semaphore>,
+    plans: Stock,
+    watches: Stock,
+    consoles: Stock,
+    connections: Stock,
+    /// The client that calls.
+    pub client: Option<SocketAddr>,
+    /// The VMs that the caller sees: all, unless [`Self::seen_by`] says otherwise.
+    pub scope: Scope,
+    /// `None`: the cluster itself.
+    pub requester: Option<Requester>,
+}
+
+impl std::ops::Deref for Backend {
+    type Target = Store;
+
+    fn deref(&self) -> &Store {
+        &self.store
+    }
+}
+
+impl Backend {
+    pub fn new(
+        kv: Arc<dyn Kv>,
+        cache: Cache,
+        host: HostId,
+        voters: watch::Receiver<usize>,
+        stop: CancellationToken,
+    ) -> Self {
+        let store = Store::new(kv, cache);
+        Self {
+            voters,
+            engine: Engine::new(&store, host, stop.clone()),
+            requester: None,
+            store,
+            host,
+            numbers: Numbers::default(),
+
+            planning: Arc::default(),
+            replaying: Arc::new(Semaphore::new(REPLAYS)),
+            stop,
+            plans: Stock::of(PLANS),
+            watches: Stock::of(WATCHES),
+            consoles: Stock::of(CONSOLES),
+            connections: Stock::of(CONNECTIONS),
+            client: None,
+            scope: Scope::All,
+        }
+    }
+
+    /// The backend for the calls of this client.
+    pub fn called_by(self, client: Option<SocketAddr>) -> Self {
+        Self { client, ..self }
+    }
+
+    /// The backend for the calls of somebody who sees these VMs.
+    pub fn seen_by(self, scope: Scope) -> Self {
+        Self { scope, ..self }
+    }
+
+    pub fn requested_by(self, requester: Option<Requester>) -> Self {
+        Self { requester, ..self }
+    }
+
+    /// Wraps a message for another server, which records the caller in the operation that it begins.
+    pub fn forwarded<T>(&self, message: T) -> tonic::Request<T> {
+        let mut request = tonic::Request::new(message);
+        let requester = serde_json::to_vec(&self.requester).unwrap_or_default();
+        request
+            .metadata_mut()
+            .insert_bin(REQUESTER_HEADER, MetadataValue::from_bytes(&requester));
+        request
+    }
+
+    /// The backend for a request that another server has forwarded.
+    pub fn of_peer<T>(&self, request: &tonic::Request<T>) -> Self {
+        let header = request.metadata().get_bin(REQUESTER_HEADER);
+        self.clone()
+            .requested_by(header.and_then(|header| serde_json::from_slice(&header.to_bytes().ok()?).ok()))
+    }
+
+    /// Returns the transaction that stores a new operation of the caller.
+    pub fn admit(
+        &self,
+        view: &ClusterView,
+        id: OperationId,
+        task: Task,
+        host: HostId,
+    ) -> Result<Transaction, ApiError> {
+        if let Task::Workflow(workflow) = &task {
+            operations::workflow::check(view, workflow, self.requester.as_ref())?;
+        }
+        Ok(operations::admit(view, id, task, host, wall_ms())?.requested_by(self.requester.as_ref()))
+    }
+
+    /// Finds the VM that the caller names, if the caller sees it.
+    pub fn find_vm(&self, view: &ClusterView, text: &str) -> Result<VmId, ApiError> {
+        let reference: VmRef = text.parse().map_err(|invalid: Invalid| ApiError::Field {
+            field: "id".to_owned(),
+            problem: format!("names no VM: {invalid}"),
+        })?;
+        let found = view.find(&reference).filter(|vm| self.scope.sees(view, *vm));
+        found.ok_or_else(|| ApiError::VmNotFound(text.to_owned()))
+    }
+
+    /// Waits until the cache shows everything that was acknowledged before this call.
+    pub async fn catch_up(&self) -> Result<(), ApiError> {
+        Ok(self.store.catch_up().await?)
+    }
+
+    /// [`Store::change`], for a decision that returns only a transaction. `None` changes nothing.
+    pub fn change<'a>(
+        &'a self,
+        mut decide: impl FnMut(&ClusterView) -> Result<Option<Transaction>, ApiError> + Send + 'a,
+    ) -> BoxFuture<'a, Result<(), ApiError>> {
+        Box::pin(self.store.change(move |view, _| Ok((decide(view)?, ()))))
+    }
+
+    /// [`Store::change`], for a decision that needs no heartbeats.
+    pub async fn change_to<T: Send>(
+        &self,
+        decide: impl Fn(&ClusterView) -> Result<(Option<Transaction>, T), ApiError> + Send,
+    ) -> Result<T, ApiError> {
+        self.store.change(move |view, _| decide(view)).await
+    }
+
+    /// Reads the cache, together with what is known of the hosts' heartbeats.
+    pub fn look<R>(&self, read: impl FnOnce(&ClusterView, &Heard) -> R) -> R {
+        self.cache.look(Instant::now(), |view, heard| read(view, &heard))
+    }
+
+    /// Reads the cache for answers that may tell of other VMs: see [`Scope::told`].
+    pub fn told<R>(&self, read: impl FnOnce(&ClusterView) -> R) -> R {
+        self.cache.read(|view| read(&self.scope.told(view)))
+    }
+
+    /// [`Store::wait_for`], until the streams of this server end.
+    pub async fn wait_for<R>(&self, find: impl FnMut(&ClusterView) -> Option<R>) -> Result<R, ApiError> {
+        tokio::select! {
+            biased;
+            found = self.store.wait_for(find) => Ok(found?),
+            () = self.stop.cancelled() => Err(ApiError::Stopping),
+        }
+    }
+
+    /// Ends a stream about a VM as soon as the caller no longer sees this VM.
+    pub fn while_seen<T: Send + 'static>(&self, vm: VmId, stream: BoxStream<'static, T>) -> BoxStream<'static, T> {
+        if !self.scope.is_limited() {
+            return stream;
+        }
+        let backend = self.clone();
+        let hidden = async move {
+            let is_hidden = |view: &ClusterView| (!backend.scope.sees(view, vm)).then_some(());
+            if backend.wait_for(is_hidden).await.is_err() {
+                // This server stops. The stream ends by itself, and says why.
+                pending::<()>().await;
+            }
+        };
+        stream.take_until(hidden.boxed()).boxed()
+    }
+
+    /// Refuses a host that was removed from the cluster, although TLS accepts its certificate.
+    pub async fn check_host(&self, host: HostId) -> Result<(), ApiError> {
+        // Root on a host whose id cannot be read.
+        if host == HostId::from_uuid(Uuid::nil()) {
+            return Ok(());
+        }
+        let known = self.wait_for(|view| {
+            // Without any records, this server does not know the cluster yet.
+            let is_known = view.hosts.get(&host).is_some_and(|host| host.record.is_some());
+            (is_known || view.host_records().next().is_none()).then_some(())
+        });
+        let known = timeout(HOST_KNOWN_WITHIN, known).await;
+        known.unwrap_or(Err(ApiError::HostRemoved(host)))
+    }
+
+    /// A permit for one plan of an environment, valid until it is dropped.
+    pub fn plan_permit(&self) -> Result<Share, ApiError> {
+        self.plans.take(self.client).ok_or(ApiError::TooManyRequests)
+    }
+
+    /// A permit for one watch, valid until it is dropped.
+    pub fn watch_permit(&self) -> Result<Share, ApiError> {
+        let limit = self.watches.most();
+        self.watches.take(self.client).ok_or(ApiError::TooManyWatches { limit })
+    }
+
+    /// A permit for one console, valid until it is dropped.
+    pub fn console_permit(&self) -> Result<Share, ApiError> {
+        let limit = self.consoles.most();
+        self.consoles
+            .take(self.client)
+            .ok_or(ApiError::TooManyConsoles { limit })
+    }
+
+    /// A permit for one connection to a guest that another server forwards, valid until it is dropped.
+    pub fn connection_permit(&self) -> Result<Share, ApiError> {
+        let limit = self.connections.most();
+        self.connections
+            .take(self.client)
+            .ok_or(ApiError::TooManyConnections { limit })
+    }
+}

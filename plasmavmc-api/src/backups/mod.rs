@@ -1,0 +1,46 @@
+//! Backups. A call only stores an operation; the host that has the disks carries it out.
+//!
+//! ```text
+//!   jobs        stores an operation for the host that has the disks
+//!   targets     targets and plans
+//!   service     the calls about backups
+//!   restore     what a restore creates or replaces
+//!   settings    the cluster's own state in each backup
+//! ```
+//! Must never: stop a VM before everything that could refuse has been checked.
+
+pub mod jobs;
+pub mod restore;
+pub mod service;
+pub mod settings;
+pub mod targets;
+
+use plasmavmc_core::code::Code;
+use plasmavmc_core::lifecycle::Rejection;
+use plasmavmc_types::{Invalid, ShortName};
+
+pub use jobs::task_of;
+
+use crate::ApiError;
+
+pub fn refused(code: Code, reason: &'static str, message: String) -> ApiError {
+    ApiError::Rejected(Rejection {
+        code,
+        reason,
+        message,
+        operation: None,
+        details: Vec::new(),
+    })
+}
+
+pub fn name_in(field: &str, text: &str) -> Result<ShortName, ApiError> {
+    ShortName::new(text).map_err(|invalid: Invalid| ApiError::Field {
+        field: field.to_owned(),
+        problem: format!("is an {invalid}"),
+    })
+}
+
+/// For people.
+pub fn mib(bytes: u64) -> String {
+    format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
+}

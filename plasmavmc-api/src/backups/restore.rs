@@ -1,0 +1,256 @@
+//! RestoreBackup: which VM a backup becomes, and on which host.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+
+use plasmavmc_core::code::Code;
+use plasmavmc_core::lifecycle::{refusal, refuse_protected};
+use plasmavmc_core::points::AtHome;
+use plasmavmc_core::restored::{Predecessor, Purpose};
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::{points, restored};
+use plasmavmc_proto::api;
+use plasmavmc_proto::api::RestoreBackupRequest;
+use plasmavmc_store::Transaction;
+use plasmavmc_store::clock::wall_ms;
+use plasmavmc_types::{
+    BackupState, DiskWork, LastBackup, PowerWanted, Saved, ShortName, Task, VmId, VmName, VmNumber, VmRecord,
+    VmRecordParts, VmSpec,
+};
+use uuid::Uuid;
+
+use super::{jobs, mib, refused, settings, targets};
+use crate::requests::Asked;
+use crate::{ApiError, Backend, LocalHost, find_host};
+
+/// All of a backup but the content of its disks.
+pub async fn describe(
+    host: &dyn LocalHost,
+    backend: &Backend,
+    target: &str,
+    id: &str,
+) -> Result<(ShortName, Saved), ApiError> {
+    backend.catch_up().await?;
+    let (target, _) = backend.cache.read(|view| targets::find(view, target))?;
+    if id.is_empty() {
+        return Err(refused(
+            Code::NotFound,
+            "BACKUP_NOT_FOUND",
+            "the repository has no backup without an id".to_owned(),
+        ));
+    }
+    let mut saved = host
+        .describe_backup(&targets::repository(backend, &target)?, id.to_owned())
+        .await?;
+    saved.backup.vm = backend.cache.read(|view| restored::current_id(view, saved.backup.vm));
+    Ok((target, saved))
+}
+
+/// A VM that is about to be created, switched off.
+pub fn new_record(view: &ClusterView, id: VmId, spec: VmSpec, number: Option<VmNumber>) -> Result<VmRecord, ApiError> {
+    restored::check_free(view, id, &spec)?;
+    let number =
+        restored::number_for(view, number).ok_or_else(|| ApiError::Internal("every vmid is taken".to_owned()))?;
+    Ok(VmRecord::from_parts(VmRecordParts {
+        power: PowerWanted::Off,
+        created_at_ms: wall_ms(),
+        ..VmRecordParts::new(id, number, spec)
+    })?)
+}
+
+/// What to make of a backup.
+#[derive(Debug, Clone, Copy)]
+pub struct NewVm<'a> {
+    pub id: VmId,
+    name: &'a VmName,
+    purpose: Purpose,
+    /// The VM whose place it takes.
+    pub predecessor: Option<&'a Predecessor>,
+    /// Whether its disks and drives may use images of the cluster.
+    pub uses_images: bool,
+}
+
+impl<'a> NewVm<'a> {
+    pub fn new((id, name): (VmId, &'a VmName), purpose: Purpose) -> Self {
+        Self {
+            id,
+            name,
+            purpose,
+            predecessor: None,
+            uses_images: true,
+        }
+    }
+
+    pub fn after(self, predecessor: Option<&'a Predecessor>) -> Self {
+        Self { predecessor, ..self }
+    }
+
+    /// The VM that a backup gives in this cluster, and what is different about it.
+    pub fn record(self, view: &ClusterView, saved: &Saved) -> Result<(VmRecord, Vec<String>), ApiError> {
+        let mut view = Cow::Borrowed(view);
+        if let Some(record) = self.to_delete(&view) {
+            refuse_protected(record.spec())?;
+            let (deletion, revision) = (Transaction::new().put(record.delete()?), view.revision);
+            deletion.apply_to(view.to_mut(), revision);
+        }
+        if !self.uses_images {
+            view.to_mut().images.clear();
+        }
+        restored::check_name_free(&view, self.name)?;
+        let old = settings::record_in(saved)?;
+        let spec = match self.predecessor {
+            Some(predecessor) => predecessor.settings(old.spec())?,
+            None => old.spec().clone(),
+        };
+        let disks: BTreeSet<String> = saved.sizes.keys().cloned().collect();
+        let adapted = restored::adapted(&view, (&spec, &disks), (self.id, self.name), self.purpose)?;
+        let number = (self.purpose == Purpose::Same).then_some(old.number());
+        let record = new_record(&view, self.id, adapted.spec, number)?;
+        let is_temporary = matches!(self.purpose, Purpose::Test | Purpose::Open);
+        Ok((
+            if is_temporary { record.into_temporary() } else { record },
+            adapted.notes,
+        ))
+    }
+
+    /// The VM that has to be deleted, because this one gets its name and addresses.
+    pub fn to_delete(self, view: &ClusterView) -> Option<&VmRecord> {
+        let record = &view.vms.get(&self.predecessor?.id)?.record.as_ref()?.value;
+        (!record.is_deleted()).then_some(record)
+    }
+}
+
+/// Refuses a backup whose disks the VM no longer has, or has smaller.
+pub fn check_fit(home: &AtHome<'_>, saved: &Saved) -> Result<(), ApiError> {
+    let disks = home.disks();
+    let fits = |name: &str, size_bytes: u64| {
+        disks
+            .iter()
+            .any(|disk| disk.name.as_str() == name && disk.size_mb << 20 >= size_bytes)
+    };
+    match saved.sizes.iter().find(|(name, size_bytes)| !fits(name, **size_bytes)) {
+        None => Ok(()),
+        Some((name, size_bytes)) => {
+            let (vm, size) = (&home.record.value.spec().name, mib(*size_bytes));
+            let message =
+                format!("the backup has a disk {name} of {size}, which VM {vm} no longer has: restore it as a new VM");
+            Err(refused(Code::FailedPrecondition, "DISKS_DIFFER", message))
+        }
+    }
+}
+
+pub async fn begin(
+    host: &dyn LocalHost,
+    backend: &Backend,
+    mut request: RestoreBackupRequest,
+) -> Result<api::Operation, ApiError> {
+    let asked = Asked::new("RestoreBackup", &std::mem::take(&mut request.request_id), &request)?;
+    let (target, saved) = describe(host, backend, &request.target, &request.id).await?;
+    if request.temporary && request.new_name.is_empty() {
+        let (field, problem) = ("new_name".to_owned(), "is needed for a temporary VM".to_owned());
+        return Err(ApiError::Field { field, problem });
+    }
+    let (new_id, heard) = (VmId::from_uuid(Uuid::new_v4()), backend.look(|_, heard| heard.clone()));
+    let choose = |view: &ClusterView| {
+        let (target, backup, old_id) = (target.clone(), saved.backup.id.clone(), saved.backup.vm);
+        let old = view
+            .vms
+            .get(&old_id)
+            .and_then(|vm| vm.record.as_ref())
+            .map(|record| &record.value);
+        let (vm, name, purpose) = match old {
+            _ if request.temporary => (new_id, VmName::new(request.new_name.as_str())?, Purpose::Open),
+            _ if !request.new_name.is_empty() => (new_id, VmName::new(request.new_name.as_str())?, Purpose::Copy),
+            None => (old_id, VmName::new(saved.backup.name.as_str())?, Purpose::Same),
+            // Its id is taken until its host has confirmed the deletion.
+            Some(old) if old.is_deleted() => (new_id, VmName::new(saved.backup.name.as_str())?, Purpose::Same),
+            Some(old) => {
+                check_replaceable(backend, view, old, &request)?;
+                if !request.host_is_dead {
+                    check_fit(&AtHome::of(view, old_id)?, &saved)?;
+                    return Ok((
+                        jobs::task_of(view, old_id, DiskWork::Restore { target, backup })?,
+                        backend.host,
+                    ));
+                }
+                (new_id, old.spec().name.clone(), Purpose::Same)
+            }
+        };
+        let (start, succeeds) = (request.start, purpose == Purpose::Same && vm != old_id);
+        let work = match purpose {
+            Purpose::Open => DiskWork::Open { target, backup },
+            _ => DiskWork::Recreate {
+                target,
+                backup,
+                start,
+                succeeds,
+            },
+        };
+        let predecessor = succeeds.then(|| Predecessor::of(view, old_id));
+        let (record, _) = NewVm::new((vm, &name), purpose)
+            .after(predecessor.as_ref())
+            .record(view, &saved)?;
+        let only = (!request.host.is_empty())
+            .then(|| find_host(view, &request.host))
+            .transpose()?;
+        Ok((
+            Task::Disks { vm, name, work },
+            restored::host_for(view, &heard, &record, only)?,
+        ))
+    };
+    jobs::begin(backend, &asked, choose).await
+}
+
+/// Refuses to replace a VM that the caller has not named, or whose host is not as the caller thinks.
+fn check_replaceable(
+    backend: &Backend,
+    view: &ClusterView,
+    old: &VmRecord,
+    request: &RestoreBackupRequest,
+) -> Result<(), ApiError> {
+    let name = &old.spec().name;
+    if backend.find_vm(view, &request.replaces).ok() != Some(old.id()) {
+        let message = format!(
+            "the backup is of the VM that is now called {name}. Restore it under a new name, or name that VM to \
+             replace its disks"
+        );
+        return Err(refusal(Code::FailedPrecondition, "VM_EXISTS", message)
+            .with("vm", name)
+            .into());
+    }
+    let (host, is_online) = host_of(view, old.id());
+    let (reason, message) = match (is_online, request.host_is_dead) {
+        (true, true) => (
+            "HOST_ALIVE",
+            format!("host {host}, which has VM {name}, is online: restore the VM without declaring its host dead"),
+        ),
+        (false, false) => (
+            "RESTORE_HOST_OFFLINE",
+            format!(
+                "host {host}, which has VM {name}, is offline. If it is only cut off, the VM still runs there. Make sure that \
+                 it is off, and restore the VM on another host, declaring this one dead"
+            ),
+        ),
+        _ => return Ok(()),
+    };
+    Err(refusal(Code::FailedPrecondition, reason, message)
+        .with("vm", name)
+        .into())
+}
+
+/// The name of the host of a VM, and whether it is online.
+pub fn host_of(view: &ClusterView, vm: VmId) -> (String, bool) {
+    let host = view.vms.get(&vm).and_then(|vm| Some(vm.placement.as_ref()?.value.host));
+    let session = host.and_then(|host| view.hosts.get(&host)?.session.as_ref());
+    let name = host.map(|host| view.host_name(host)).unwrap_or_default();
+    (name, session.is_some_and(|session| session.value.is_open()))
+}
+
+pub fn last_backup(view: &ClusterView, vm: VmId, target: &ShortName) -> Result<LastBackup, ApiError> {
+    let mut states: BTreeMap<ShortName, BackupState> = points::of(view, vm).backups;
+    states.remove(target).and_then(|state| state.last).ok_or_else(|| {
+        let vm = view.vm_name(vm);
+        let message = format!("VM {vm} has no backup in {target} yet: create one first");
+        refused(Code::FailedPrecondition, "BACKUP_NOT_FOUND", message)
+    })
+}

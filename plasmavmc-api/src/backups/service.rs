@@ -1,0 +1,290 @@
+//! `plasmavmc.BackupService`.
+
+use plasmavmc_core::problem::{BySubject, Problem};
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::{backups, points, restored};
+use plasmavmc_proto::api;
+use plasmavmc_proto::api::backup_service_server::BackupService;
+use plasmavmc_proto::api::{
+    AddBackupTargetRequest, AddBackupTargetResponse, BackupSettings, CheckBackupTargetRequest, ConfirmBackupKeyRequest,
+    CreateBackupRequest, DeleteBackupPlanRequest, DeleteBackupRequest, DeleteBackupResponse, GetBackupSettingsRequest,
+    ListBackupStatesRequest, ListBackupStatesResponse, ListBackupsRequest, ListBackupsResponse, Operation,
+    RemoveBackupTargetRequest, RestoreBackupRequest, RestoreSettingsRequest, RestoreSettingsResponse,
+    TestBackupRequest, VmBackup,
+};
+use plasmavmc_store::clock::wall_ms;
+use plasmavmc_store::{Transaction, peers};
+use plasmavmc_types::{Backup, BackupState, DiskWork, RepositoryWork, ShortName, Task, VmId, VmRecord};
+use tonic::{Request, Response, Status};
+
+use super::jobs::{begin, begin_for};
+use super::{restore, settings, targets};
+use crate::requests::Asked;
+use crate::{Api, ApiError, Backend, LocalHost};
+
+/// As restic shows ids.
+pub const SHORT_ID: usize = 8;
+
+/// Changes nothing if the VM is deleted.
+pub fn edit_state(
+    view: &ClusterView,
+    vm: VmId,
+    target: &ShortName,
+    change: impl FnOnce(&mut BackupState),
+) -> Transaction {
+    points::edit(view, vm, |points| {
+        change(points.backups.entry(target.clone()).or_default())
+    })
+    .unwrap_or_default()
+}
+
+/// The backups in a target, oldest first.
+pub async fn list(host: &dyn LocalHost, backend: &Backend, target: &str) -> Result<(ShortName, Vec<Backup>), ApiError> {
+    backend.catch_up().await?;
+    let (name, target) = backend.cache.read(|view| targets::find(view, target))?;
+    let mut backups = host.list_backups(&target.repository).await?;
+    for backup in &mut backups {
+        backup.vm = backend.cache.read(|view| restored::current_id(view, backup.vm));
+    }
+    Ok((name, backups))
+}
+
+fn states_of(view: &ClusterView, record: &VmRecord, problems: &BySubject<Problem>) -> Vec<api::BackupState> {
+    let (vm, plans, mut states) = (
+        record.id(),
+        backups::plans_of(view, record),
+        points::of(view, record.id()).backups,
+    );
+    let blank = api::BackupState {
+        vm_id: vm.to_string(),
+        vm_name: record.spec().name.to_string(),
+        ..api::BackupState::default()
+    };
+    let shown = view.backup_targets.keys().filter_map(|target| {
+        let names = plans.iter().filter(|(_, plan)| plan.target == *target);
+        let names: Vec<&str> = names.map(|(name, _)| name.as_str()).collect();
+        let plan = (!names.is_empty()).then(|| names.join(", "));
+        let state = states
+            .remove(target)
+            .or(plan.as_ref().map(|_| BackupState::default()))?;
+        let lasting = problems
+            .get(&format!("backup {vm} {target}"))
+            .map(|problem| problem.text.clone());
+        let test_failure = state
+            .test_failure
+            .map(|failure| format!("its test has failed: {}", failure.text));
+        Some(api::BackupState {
+            target: target.to_string(),
+            plan: plan.unwrap_or_default(),
+            last_at_ms: state.last.map_or(0, |last| last.created_at_ms),
+            booted_at_ms: state.booted.map_or(0, |booted| booted.created_at_ms),
+            problem: lasting
+                .or(state.failure.map(|failure| failure.text))
+                .or(test_failure)
+                .unwrap_or_default(),
+            ..blank.clone()
+        })
+    });
+    let shown: Vec<api::BackupState> = shown.collect();
+    if shown.is_empty() { vec![blank] } else { shown }
+}
+
+impl Api {
+    /// Changes targets or plans, and returns all of them.
+    async fn change_backups(
+        &self,
+        decide: impl Fn(&ClusterView) -> Result<Transaction, ApiError> + Send + Sync,
+    ) -> Result<Response<BackupSettings>, Status> {
+        let backend = &self.place()?.backend;
+        backend.change(|view| decide(view).map(Some)).await?;
+        Ok(Response::new(backend.cache.read(targets::settings)))
+    }
+}
+
+#[tonic::async_trait]
+impl BackupService for Api {
+    async fn add_backup_target(
+        &self,
+        request: Request<AddBackupTargetRequest>,
+    ) -> Result<Response<AddBackupTargetResponse>, Status> {
+        Ok(Response::new(
+            targets::add(&*self.place()?.local, &self.backend(&request)?, request.into_inner()).await?,
+        ))
+    }
+
+    async fn confirm_backup_key(
+        &self,
+        request: Request<ConfirmBackupKeyRequest>,
+    ) -> Result<Response<api::BackupTarget>, Status> {
+        let ConfirmBackupKeyRequest { name, key } = request.get_ref();
+        self.change_backups(|view| targets::confirm(view, name, key)).await?;
+        let (name, target) = self.place()?.backend.cache.read(|view| targets::find(view, name))?;
+        Ok(Response::new(targets::shown(&name, &target)))
+    }
+
+    async fn remove_backup_target(
+        &self,
+        request: Request<RemoveBackupTargetRequest>,
+    ) -> Result<Response<BackupSettings>, Status> {
+        self.change_backups(|view| targets::remove(view, &request.get_ref().name))
+            .await
+    }
+
+    async fn check_backup_target(
+        &self,
+        request: Request<CheckBackupTargetRequest>,
+    ) -> Result<Response<Operation>, Status> {
+        let (backend, request) = (self.backend(&request)?, request.into_inner());
+        let choose = |view: &ClusterView| {
+            let (target, _) = targets::find(view, &request.name)?;
+            let work = RepositoryWork::Check {
+                reads_data: request.reads_data,
+            };
+            // This server may be a witness.
+            let hosts = peers::hosts(view).map(|(host, ..)| host);
+            let host = hosts.min_by_key(|host| *host != backend.host).unwrap_or(backend.host);
+            Ok((Task::Repository { target, work }, host))
+        };
+        Ok(Response::new(begin(&backend, &Asked::new("", "", &())?, choose).await?))
+    }
+
+    async fn set_backup_plan(&self, request: Request<api::BackupPlan>) -> Result<Response<BackupSettings>, Status> {
+        self.change_backups(|view| targets::set_plan(view, request.get_ref()))
+            .await
+    }
+
+    async fn delete_backup_plan(
+        &self,
+        request: Request<DeleteBackupPlanRequest>,
+    ) -> Result<Response<BackupSettings>, Status> {
+        self.change_backups(|view| targets::delete_plan(view, &request.get_ref().name))
+            .await
+    }
+
+    async fn get_backup_settings(
+        &self,
+        request: Request<GetBackupSettingsRequest>,
+    ) -> Result<Response<BackupSettings>, Status> {
+        let backend = self.backend(&request)?;
+        if backend.scope.is_limited() {
+            return Err(ApiError::NeedsFullView("see the targets and plans of backups").into());
+        }
+        backend.catch_up().await?;
+        Ok(Response::new(backend.cache.read(targets::settings)))
+    }
+
+    async fn list_backup_states(
+        &self,
+        request: Request<ListBackupStatesRequest>,
+    ) -> Result<Response<ListBackupStatesResponse>, Status> {
+        let (backend, id) = (self.backend(&request)?, &request.get_ref().id);
+        backend.catch_up().await?;
+        let mut states: Vec<api::BackupState> = backend.cache.read(|view| {
+            let only = (!id.is_empty()).then(|| backend.find_vm(view, id)).transpose()?;
+            let is_meant = |record: &&VmRecord| {
+                let is_seen = backend.scope.sees(view, record.id()) && only.is_none_or(|only| only == record.id());
+                is_seen && backups::is_worth_saving(record)
+            };
+            let problems = backups::problems(view, wall_ms());
+            Ok::<_, ApiError>(
+                view.vm_records()
+                    .filter(is_meant)
+                    .flat_map(|record| states_of(view, record, &problems))
+                    .collect(),
+            )
+        })?;
+        states.sort_by(|one, other| one.vm_name.cmp(&other.vm_name));
+        Ok(Response::new(ListBackupStatesResponse { states }))
+    }
+
+    async fn create_backup(&self, request: Request<CreateBackupRequest>) -> Result<Response<Operation>, Status> {
+        let (backend, mut request) = (self.backend(&request)?, request.into_inner());
+        let asked = Asked::new("CreateBackup", &std::mem::take(&mut request.request_id), &request)?;
+        let work = |view: &ClusterView| {
+            let (target, _) = targets::find(view, &request.target)?;
+            backend.scope.refuse_uncounted(view, "make backups")?;
+            Ok(DiskWork::Backup { target, plan: None })
+        };
+        Ok(Response::new(begin_for(&backend, (&asked, &request.id), work).await?))
+    }
+
+    async fn list_backups(
+        &self,
+        request: Request<ListBackupsRequest>,
+    ) -> Result<Response<ListBackupsResponse>, Status> {
+        let (backend, request) = (self.backend(&request)?, request.into_inner());
+        let (target, mut backups) = list(&*self.place()?.local, &backend, &request.target).await?;
+        backend.cache.read(|view| {
+            let id = request.id.as_str();
+            let known = backend.find_vm(view, id).ok();
+            // Also those of an earlier VM with this name.
+            let is_meant = |backup: &Backup| {
+                [String::new(), backup.name.clone(), backup.vm.to_string()]
+                    .iter()
+                    .any(|it| it == id)
+            };
+            let is_seen = |backup: &Backup| !backend.scope.is_limited() || backend.scope.sees(view, backup.vm);
+            backups.retain(|backup| is_seen(backup) && (known == Some(backup.vm) || is_meant(backup)));
+        });
+        let shown = |backup: Backup| VmBackup {
+            id: backup.id,
+            target: target.to_string(),
+            vm_id: backup.vm.to_string(),
+            vm_name: backup.name,
+            created_at_ms: backup.created_at_ms,
+            consistency: backup.consistency,
+            plan: backup.plan,
+            data_bytes: backup.data_bytes,
+            added_bytes: backup.added_bytes,
+        };
+        let backups = backups.into_iter().map(shown).collect();
+        Ok(Response::new(ListBackupsResponse { backups }))
+    }
+
+    async fn delete_backup(
+        &self,
+        request: Request<DeleteBackupRequest>,
+    ) -> Result<Response<DeleteBackupResponse>, Status> {
+        let (backend, request) = (self.backend(&request)?, request.into_inner());
+        let (target, saved) = restore::describe(&*self.place()?.local, &backend, &request.target, &request.id).await?;
+        let (vm, id) = (saved.backup.vm, saved.backup.id);
+        let repository = targets::repository(&backend, &target)?;
+        self.place()?.local.delete_backup(&repository, id.clone()).await?;
+        let forget = |state: &mut BackupState| {
+            state.last.take_if(|last| last.id == id);
+            state.booted.take_if(|booted| booted.id == id);
+        };
+        let exists = |view: &ClusterView| points::of(view, vm).backups.contains_key(&target);
+        backend
+            .change(|view| Ok(exists(view).then(|| edit_state(view, vm, &target, forget))))
+            .await?;
+        Ok(Response::new(DeleteBackupResponse {}))
+    }
+
+    async fn test_backup(&self, request: Request<TestBackupRequest>) -> Result<Response<Operation>, Status> {
+        let (backend, mut request) = (self.backend(&request)?, request.into_inner());
+        let asked = Asked::new("TestBackup", &std::mem::take(&mut request.request_id), &request)?;
+        let work = |view: &ClusterView| {
+            let (target, _) = targets::find(view, &request.target)?;
+            restore::last_backup(view, backend.find_vm(view, &request.id)?, &target)?;
+            backend.scope.refuse_uncounted(view, "test backups")?;
+            Ok(DiskWork::Test { target })
+        };
+        Ok(Response::new(begin_for(&backend, (&asked, &request.id), work).await?))
+    }
+
+    async fn restore_backup(&self, request: Request<RestoreBackupRequest>) -> Result<Response<Operation>, Status> {
+        Ok(Response::new(
+            restore::begin(&*self.place()?.local, &self.backend(&request)?, request.into_inner()).await?,
+        ))
+    }
+
+    async fn restore_settings(
+        &self,
+        request: Request<RestoreSettingsRequest>,
+    ) -> Result<Response<RestoreSettingsResponse>, Status> {
+        Ok(Response::new(
+            settings::restore(&*self.place()?.local, &self.backend(&request)?, &request.get_ref().name).await?,
+        ))
+    }
+}

@@ -1,0 +1,228 @@
+//! The cluster's own state, which is in every backup: what people have set, and nothing that belongs to a host.
+//!
+//! Must never: replace something that this cluster has.
+
+use std::collections::BTreeMap;
+
+use plasmavmc_core::code::Code;
+use plasmavmc_core::restored::Purpose;
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::{backups, restored};
+use plasmavmc_proto::api::{MissingVm, RestoreSettingsResponse};
+use plasmavmc_store::{Entry, Key, TheCluster, Transaction};
+use plasmavmc_types::{Network, PowerWanted, Saved, VmId, VmRecord, VmSpec};
+use serde_json::Value;
+
+use super::refused;
+use super::restore::{describe, new_record};
+use super::service::list;
+use crate::{ApiError, Backend, LocalHost};
+
+const VM: &str = "vm.json";
+/// Values by their keys, as `plasmavmc kv` shows them.
+const CLUSTER: &str = "cluster.json";
+
+/// The files that describe a VM, whose disks were sealed with this specification, and its cluster.
+pub fn files(view: &ClusterView, vm: VmId, spec: &VmSpec) -> Result<[(String, Vec<u8>); 2], ApiError> {
+    let record = view.vms.get(&vm).and_then(|vm| vm.record.as_ref());
+    let record = record
+        .ok_or_else(|| ApiError::VmNotFound(vm.to_string()))?
+        .value
+        .with_spec(spec.clone())?;
+    let vms = view
+        .vm_records()
+        .filter(|record| !record.is_deleted() && !backups::is_temporary(record));
+    let keys = [Key::CONFIG, Key::Alerts(TheCluster)]
+        .into_iter()
+        .chain(view.networks.keys().cloned().map(Key::Network))
+        .chain(view.images.keys().cloned().map(Key::Image))
+        .chain(view.users.keys().cloned().map(Key::User))
+        .chain(view.environments.keys().cloned().map(Key::Environment))
+        .chain(view.backup_plans.keys().cloned().map(Key::BackupPlan))
+        .chain(vms.map(|record| Key::VmRecord(record.id())));
+    // Not the targets: who can read one of them must not get the keys of the others.
+    let value = |key: Key| {
+        Some((
+            key.to_string(),
+            serde_json::from_slice(&view.get(&key)?.value.encode()).ok()?,
+        ))
+    };
+    let values: BTreeMap<String, Value> = keys.filter_map(value).collect();
+    let internal = |error: serde_json::Error| ApiError::Internal(error.to_string());
+    Ok([
+        (VM.to_owned(), serde_json::to_vec_pretty(&record).map_err(internal)?),
+        (
+            CLUSTER.to_owned(),
+            serde_json::to_vec_pretty(&values).map_err(internal)?,
+        ),
+    ])
+}
+
+fn parsed<T: serde::de::DeserializeOwned>(saved: &Saved, file: &str) -> Result<T, ApiError> {
+    let bytes = saved.files.get(file).map(Vec::as_slice).unwrap_or_default();
+    serde_json::from_slice(bytes).map_err(|error| {
+        refused(
+            Code::FailedPrecondition,
+            "REPOSITORY_DAMAGED",
+            format!("{file}: {error}"),
+        )
+    })
+}
+
+pub fn record_in(saved: &Saved) -> Result<VmRecord, ApiError> {
+    parsed(saved, VM)
+}
+
+pub async fn restore(
+    host: &dyn LocalHost,
+    backend: &Backend,
+    target: &str,
+) -> Result<RestoreSettingsResponse, ApiError> {
+    let (target, all) = list(host, backend, target).await?;
+    let none = || {
+        refused(
+            Code::NotFound,
+            "BACKUP_NOT_FOUND",
+            format!("target {target} has no backup"),
+        )
+    };
+    let (_, saved) = describe(host, backend, target.as_str(), &all.last().ok_or_else(none)?.id).await?;
+    let (mut entries, mut answer) = (Vec::new(), RestoreSettingsResponse::default());
+    for (key, value) in parsed::<BTreeMap<String, Value>>(&saved, CLUSTER)? {
+        match Key::parse(key.as_bytes()).and_then(|key| key.decode(value.to_string().as_bytes()).ok()) {
+            Some(entry) => entries.push(entry),
+            None => answer
+                .notes
+                .push(format!("{key} is left out: this version cannot read it")),
+        }
+    }
+    // VMs need their networks.
+    entries.sort_by_key(|entry| matches!(entry, Entry::VmRecord(..)));
+    let mut gone = Vec::new();
+    for entry in entries {
+        match entry {
+            Entry::VmRecord(vm, record) if !record.spec().own_volumes().is_empty() => {
+                let newest = all.iter().rfind(|backup| backup.vm == vm);
+                answer.vms.extend(
+                    backend
+                        .cache
+                        .read(|view| !view.vms.contains_key(&vm))
+                        .then(|| MissingVm {
+                            name: record.spec().name.to_string(),
+                            backup: newest.map(|backup| backup.id.clone()).unwrap_or_default(),
+                            was_on: record.power() == PowerWanted::On,
+                        }),
+                );
+            }
+            Entry::BackupPlan(name, plan) if plan.target != target => gone.push((name, plan)),
+            entry => match backend.change_to(|view| add(view, &entry)).await {
+                Ok(note) => answer.notes.extend(note),
+                Err(error) => answer.notes.push(format!("{} is left out: {error}", entry.key())),
+            },
+        }
+    }
+    for (name, plan) in gone {
+        answer.notes.push(format!(
+            "backup plan {name} is left out, because it writes to target {}",
+            plan.target
+        ));
+    }
+    Ok(answer)
+}
+
+/// Creates one thing unless the cluster has it, and says so.
+fn add(view: &ClusterView, entry: &Entry) -> Result<(Option<Transaction>, Option<String>), ApiError> {
+    let (key, write) = (entry.key(), Transaction::new());
+    let is_there = view.get(&key).is_some();
+    let replace = |entry: Entry| {
+        Transaction::new()
+            .expect(key.clone(), view.revision_of(&key))
+            .put(entry)
+    };
+    let (write, what) = match entry {
+        Entry::Config(_, old) => {
+            let mut config = view.settings();
+            if old.ssh_keys.is_empty() || !config.ssh_keys.is_empty() {
+                return Ok((None, None));
+            }
+            config.ssh_keys.clone_from(&old.ssh_keys);
+            (replace(config.into()), "the SSH keys for new VMs".to_owned())
+        }
+        Entry::Network(name, network) => {
+            let Some(write) = with_network(view, network)? else {
+                return Ok((None, None));
+            };
+            (write, format!("network {name}"))
+        }
+        _ if is_there => return Ok((None, None)),
+        Entry::Image(name, image) => {
+            return Ok((
+                None,
+                Some(format!(
+                    "image {name} is not in backups, and no VM needs it. It came from {}",
+                    image.source
+                )),
+            ));
+        }
+        Entry::VmRecord(vm, old) => {
+            let spec = restored::adapted(
+                view,
+                (old.spec(), &Default::default()),
+                (*vm, &old.spec().name),
+                Purpose::Same,
+            )?
+            .spec;
+            // The old cluster may still write to files that are named by path.
+            let (power, what) = match spec.written_disks().next() {
+                Some(_) => (PowerWanted::Off, "stays off, because its disks are not the cluster's"),
+                None => (old.power(), "has no disks"),
+            };
+            let record = new_record(view, *vm, spec, Some(old.number()))?.with_power(power)?;
+            (write.create_vm(record), format!("VM {}, which {what}", old.spec().name))
+        }
+        Entry::User(name, _) => (write.create(entry.clone()), format!("user {name}")),
+        Entry::Environment(name, _) => (write.create(entry.clone()), format!("environment {name}")),
+        Entry::BackupPlan(name, _) => (write.create(entry.clone()), format!("backup plan {name}")),
+        Entry::Alerts(..) => (write.create(entry.clone()), "where alerts go".to_owned()),
+        _ => return Ok((None, None)),
+    };
+    Ok((Some(write), Some(format!("restored: {what}"))))
+}
+
+/// A new cluster has networks of the usual names. They give way as long as no VM uses them, because the restored VMs
+/// have addresses in the old ones. `None`: nothing has to change.
+fn with_network(view: &ClusterView, network: &Network) -> Result<Option<Transaction>, ApiError> {
+    let (name, key) = (&network.name, Key::Network(network.name.clone()));
+    let uses = |record: &VmRecord| {
+        let mut nics = record.spec().nics.iter();
+        nics.any(|nic| matches!(&nic.network, plasmavmc_types::NicNetwork::Named(named) if named == name))
+    };
+    // Which bridges the new hosts have is for them to say.
+    let stays = |known: &Network| known == network || network.private().is_none() || view.vm_records().any(uses);
+    if view.networks.get(name).is_some_and(|known| stays(&known.value)) {
+        return Ok(None);
+    }
+    let mut others = view
+        .networks
+        .values()
+        .map(|other| &other.value)
+        .filter(|other| other.name != *name);
+    let collides = |other: &&Network| {
+        let both = other.private().zip(network.private());
+        both.is_some_and(|(one, other)| {
+            one.number == other.number || one.subnet.contains(&other.subnet) || other.subnet.contains(&one.subnet)
+        })
+    };
+    match others.find(collides) {
+        Some(other) => Err(refused(
+            Code::FailedPrecondition,
+            "NETWORK_COLLIDES",
+            format!("it collides with network {}", other.name),
+        )),
+        None => Ok(Some(
+            Transaction::new()
+                .expect(key.clone(), view.revision_of(&key))
+                .put(network.clone()),
+        )),
+    }
+}

@@ -1,0 +1,291 @@
+//! Backup targets and plans.
+
+use std::collections::BTreeMap;
+use std::num::{NonZeroU32, NonZeroU64};
+
+use plasmavmc_core::code::Code;
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::{backups, points};
+use plasmavmc_proto::api;
+use plasmavmc_proto::api::{AddBackupTargetRequest, AddBackupTargetResponse, BackupSettings};
+use plasmavmc_store::clock::{utc_offset_s, wall_ms};
+use plasmavmc_store::{Entry, Key, Transaction};
+use plasmavmc_types::{
+    BackupPlan, BackupTarget, Checks, Keep, LabelKey, LabelValue, Repository, ShortName, VmId, VmName,
+};
+use rand::distr::{Alphanumeric, SampleString};
+
+use super::{name_in, refused};
+use crate::{ApiError, Backend, LocalHost};
+
+/// 190 bits.
+const KEY_LETTERS: usize = 32;
+/// A backup takes some seconds even if nothing has changed.
+const SHORTEST_S: u64 = 60;
+const MOST_AT_ONCE: u32 = 16;
+const UTC: &str = "UTC";
+
+/// The target that a caller names, or else the only one.
+pub fn find(view: &ClusterView, text: &str) -> Result<(ShortName, BackupTarget), ApiError> {
+    let mut meant = view
+        .backup_targets
+        .iter()
+        .filter(|(name, _)| text.is_empty() || name.as_str() == text);
+    let names: Vec<&str> = view.backup_targets.keys().map(ShortName::as_str).collect();
+    let message = match (meant.next(), meant.next()) {
+        (Some((name, target)), None) => return Ok((name.clone(), target.value.clone())),
+        (None, _) if names.is_empty() => "there is no backup target yet: add one first".to_owned(),
+        (None, _) => format!("there is no backup target {text}, only {}", names.join(", ")),
+        (Some(_), Some(_)) => format!("there are several backup targets: name one of {}", names.join(", ")),
+    };
+    Err(refused(Code::NotFound, "TARGET_NOT_FOUND", message))
+}
+
+pub fn repository(backend: &Backend, target: &ShortName) -> Result<Repository, ApiError> {
+    Ok(backend.cache.read(|view| find(view, target.as_str()))?.1.repository)
+}
+
+pub fn shown(name: &ShortName, target: &BackupTarget) -> api::BackupTarget {
+    api::BackupTarget {
+        name: name.to_string(),
+        url: target.repository.shown_url(),
+        is_append_only: target.is_append_only,
+        is_key_confirmed: target.is_key_confirmed,
+        problem: target.problem.clone(),
+    }
+}
+
+pub fn settings(view: &ClusterView) -> BackupSettings {
+    let plan = |(name, plan): (&ShortName, &BackupPlan)| api::BackupPlan {
+        name: name.to_string(),
+        target: plan.target.to_string(),
+        vms: backups::named_vms(view, plan).iter().map(ToString::to_string).collect(),
+        labels: plan
+            .labels
+            .iter()
+            .map(|(key, value)| (key.to_string(), value.to_string()))
+            .collect(),
+        every_s: plan.every_s.get(),
+        at_s: plan.at_s,
+        time_zone: plan.time_zone.clone().unwrap_or_else(|| UTC.to_owned()),
+        keep_last: plan.keep.last,
+        keep_daily: plan.keep.daily,
+        keep_weekly: plan.keep.weekly,
+        keep_monthly: plan.keep.monthly,
+        keep_yearly: plan.keep.yearly,
+        test_every_s: plan.test_every_s.map_or(0, NonZeroU64::get),
+        at_once: plan.at_once.get(),
+    };
+    BackupSettings {
+        targets: view
+            .backup_targets
+            .iter()
+            .map(|(name, target)| shown(name, &target.value))
+            .collect(),
+        plans: view
+            .backup_plans
+            .iter()
+            .map(|(name, stored)| plan((name, &stored.value)))
+            .collect(),
+    }
+}
+
+pub async fn add(
+    host: &dyn LocalHost,
+    backend: &Backend,
+    request: AddBackupTargetRequest,
+) -> Result<AddBackupTargetResponse, ApiError> {
+    let (name, is_given) = (name_in("name", &request.name)?, !request.key.is_empty());
+    let repository = Repository {
+        url: request.url,
+        key: if is_given {
+            request.key
+        } else {
+            Alphanumeric.sample_string(&mut rand::rng(), KEY_LETTERS)
+        },
+        credentials: request.credentials,
+    };
+    // With its key, a target may be given again, for example with another address or other credentials.
+    let check = |view: &ClusterView| match view.backup_targets.get(&name) {
+        Some(known) if known.value.repository.key != repository.key => {
+            let message =
+                format!("there is a backup target {name} already: choose another name, or give its key to change it");
+            Err(refused(Code::FailedPrecondition, "TARGET_EXISTS", message))
+        }
+        known => Ok(known.map(|known| known.revision)),
+    };
+    backend.catch_up().await?;
+    let is_new = backend.cache.read(check)?.is_none();
+    open_or_create(host, &repository, is_given).await?;
+    let stale = |view: &ClusterView| -> Vec<VmId> {
+        let vms = view.vms.keys().copied();
+        vms.filter(|vm| is_new && points::of(view, *vm).backups.contains_key(&name))
+            .collect()
+    };
+    // An earlier target of this name may have been another repository.
+    for vm in backend.cache.read(stale) {
+        backend
+            .change(|view| Ok(points::edit(view, vm, |points| drop(points.backups.remove(&name)))))
+            .await?;
+    }
+    let target = BackupTarget {
+        repository: repository.clone(),
+        is_append_only: request.is_append_only,
+        is_key_confirmed: is_given,
+        pruned_at_ms: wall_ms(),
+        checked_at_ms: Some(wall_ms()),
+        problem: String::new(),
+    };
+    let store = |view: &ClusterView| {
+        let write = Transaction::new().expect(Key::BackupTarget(name.clone()), check(view)?.unwrap_or_default());
+        Ok(Some(write.put(Entry::BackupTarget(name.clone(), target.clone()))))
+    };
+    backend.change(store).await?;
+    Ok(AddBackupTargetResponse {
+        target: Some(shown(&name, &target)),
+        key: if is_given { String::new() } else { repository.key },
+    })
+}
+
+async fn open_or_create(host: &dyn LocalHost, repository: &Repository, has_key: bool) -> Result<(), ApiError> {
+    // Somebody who has a key means a repository that exists. A typing error must not create an empty one.
+    let opened = if has_key {
+        host.list_backups(repository).await.map(drop)
+    } else {
+        host.create_repository(repository).await
+    };
+    match opened {
+        Err(ApiError::Rejected(rejection)) if rejection.reason == "WRONG_KEY" && !has_key => {
+            let message = format!(
+                "there is a repository at {} already: give its key",
+                repository.shown_url()
+            );
+            Err(refused(Code::FailedPrecondition, "WRONG_KEY", message))
+        }
+        opened => opened,
+    }
+}
+
+pub fn confirm(view: &ClusterView, name: &str, key: &str) -> Result<Transaction, ApiError> {
+    let (name, target) = find(view, name)?;
+    match target.repository.key == key {
+        true => Ok(backups::edit_target(view, &name, Transaction::new(), |target| {
+            target.is_key_confirmed = true
+        })),
+        false => Err(refused(
+            Code::FailedPrecondition,
+            "WRONG_KEY",
+            "the key does not open the repository".to_owned(),
+        )),
+    }
+}
+
+pub fn remove(view: &ClusterView, name: &str) -> Result<Transaction, ApiError> {
+    let (name, _) = find(view, name_in("name", name)?.as_str())?;
+    let mut plans = view.backup_plans.iter();
+    let why = match plans.find(|(_, plan)| plan.value.target == name) {
+        Some((plan, _)) => format!("plan {plan} writes to target {name}: delete the plan first"),
+        None if backups::is_in_use(view, &name) => {
+            format!("target {name} is in use by an operation: wait for its end")
+        }
+        None => return Ok(delete(view, Key::BackupTarget(name))),
+    };
+    Err(refused(Code::FailedPrecondition, "TARGET_IN_USE", why))
+}
+
+fn delete(view: &ClusterView, key: Key) -> Transaction {
+    Transaction::new()
+        .expect(key.clone(), view.revision_of(&key))
+        .delete(key)
+}
+
+pub fn set_plan(view: &ClusterView, wanted: &api::BackupPlan) -> Result<Transaction, ApiError> {
+    let (name, (target, _)) = (name_in("name", &wanted.name)?, find(view, &wanted.target)?);
+    let mut checks = Checks::of("backup plan");
+    let vm_ids = find_vms(view, &wanted.vms, &mut checks);
+    let time_zone = Some(wanted.time_zone.clone()).filter(|zone| !zone.is_empty() && zone != UTC);
+    checks.require(
+        time_zone.as_deref().is_none_or(|zone| utc_offset_s(zone).is_some()),
+        "time_zone",
+        || format!("is {:?}, and no time zone such as Europe/Berlin", wanted.time_zone),
+    );
+    let label = |(key, value): (&String, &String)| {
+        LabelKey::new(key.as_str()).and_then(|key| Ok((key, LabelValue::new(value.as_str())?)))
+    };
+    let labels = checks.take("labels", wanted.labels.iter().map(label).collect());
+    let keep = Keep {
+        last: wanted.keep_last,
+        daily: wanted.keep_daily,
+        weekly: wanted.keep_weekly,
+        monthly: wanted.keep_monthly,
+        yearly: wanted.keep_yearly,
+    };
+    for (field, is_right, problem) in [
+        (
+            "every_s",
+            wanted.every_s >= SHORTEST_S,
+            format!("is less than {SHORTEST_S} s"),
+        ),
+        (
+            "keep_last",
+            keep != Keep::default(),
+            "and the other numbers are 0, so nothing would be kept".to_owned(),
+        ),
+        (
+            "at_once",
+            wanted.at_once <= MOST_AT_ONCE,
+            format!("is more than {MOST_AT_ONCE}"),
+        ),
+    ] {
+        if !is_right {
+            checks.refuse(field, problem);
+        }
+    }
+    let plan = checks.finish(BackupPlan {
+        target: target.clone(),
+        vms: vm_ids.keys().cloned().collect(),
+        vm_ids,
+        time_zone,
+        created_at_ms: view
+            .backup_plans
+            .get(&name)
+            .map_or(Some(wall_ms()), |known| known.value.created_at_ms),
+        labels: labels.unwrap_or_default(),
+        every_s: NonZeroU64::new(wanted.every_s).unwrap_or(NonZeroU64::MIN),
+        at_s: wanted.at_s,
+        keep,
+        test_every_s: NonZeroU64::new(wanted.test_every_s),
+        at_once: NonZeroU32::new(wanted.at_once).unwrap_or(NonZeroU32::MIN),
+    })?;
+    let keys = [Key::BackupPlan(name.clone()), Key::BackupTarget(target)].into_iter();
+    let write = keys.fold(Transaction::new(), |write, key| {
+        write.expect(key.clone(), view.revision_of(&key))
+    });
+    Ok(write.put(Entry::BackupPlan(name, plan)))
+}
+
+fn find_vms(view: &ClusterView, names: &[String], checks: &mut Checks) -> BTreeMap<VmName, VmId> {
+    let mut found = BTreeMap::new();
+    for (index, text) in names.iter().enumerate() {
+        match VmName::new(text.as_str())
+            .ok()
+            .and_then(|name| view.names.get_key_value(&name))
+        {
+            Some((name, vm)) => drop(found.insert(name.clone(), vm.value)),
+            None => checks.refuse(
+                format!("vms[{index}]"),
+                format!("is {text}, and there is no VM of this name"),
+            ),
+        }
+    }
+    found
+}
+
+pub fn delete_plan(view: &ClusterView, name: &str) -> Result<Transaction, ApiError> {
+    let name = name_in("name", name)?;
+    let message = format!("there is no backup plan {name}");
+    match view.backup_plans.contains_key(&name) {
+        true => Ok(delete(view, Key::BackupPlan(name))),
+        false => Err(refused(Code::NotFound, "PLAN_NOT_FOUND", message)),
+    }
+}

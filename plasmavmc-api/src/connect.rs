@@ -1,0 +1,92 @@
+//! TCP connections to guests in private networks, from any server: for SSH, and for a quick look at a service. The
+//! server of the VM's host opens them, because a host has an address in each private network of its VMs. Other servers
+//! forward the bytes. The screen of a VM, a VNC server in its QEMU, is reached in the same way.
+//!
+//! The response ends when the guest closes its side. The client may still send, and the guest receives it.
+//!
+//! Must never: take more from one side than the other has room for.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::BoxStream;
+use futures::{StreamExt, stream};
+use plasmavmc_core::exposed::Target as Exposed;
+use plasmavmc_proto::api::{ConnectRequest, ConnectResponse, connect_request};
+use plasmavmc_store::peers::Server;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Status, Streaming};
+
+use crate::console::{elsewhere, find_owner, no_connection, owner, sent};
+use crate::error::ApiError;
+use crate::shares::Share;
+use crate::{Backend, Member, console};
+
+/// The most bytes in one message.
+pub const PIECE_BYTES: usize = 64 * 1024;
+/// How many messages wait for a client that is slow.
+pub const QUEUE: usize = 4;
+/// How long a guest may accept no data. Until it does, this server may not notice that the client has gone.
+pub const TAKEN_WITHIN: Duration = Duration::from_secs(600);
+
+pub type Output = BoxStream<'static, Result<ConnectResponse, Status>>;
+
+/// What a client connects to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Target {
+    Port(u16),
+    Screen,
+}
+
+/// Connects to a guest, wherever it runs.
+pub async fn anywhere(
+    place: Arc<Member>,
+    backend: &Backend,
+    mut input: Streaming<ConnectRequest>,
+) -> Result<Output, ApiError> {
+    let permit = backend.console_permit()?;
+    let (first, _) = first_of(&mut input).await?;
+    let owner = find_owner(&place, backend, &first.id, no_connection).await?;
+    let vm = owner.vm;
+    let id = vm.to_string();
+    let input = sent(ConnectRequest { id, ..first }, input);
+    let call = |mut server: Server| async move { server.connect(input).await };
+    let output = elsewhere(&place, permit, owner, no_connection, call).await?;
+    Ok(backend.while_seen(vm, output))
+}
+
+/// Connects a client of an exposed port to a guest, wherever it runs. This server's own data is enough to find it, so
+/// this works without a quorum. If the guest has just moved, the connection fails, and the next one finds it.
+pub async fn exposed(
+    place: &Member,
+    permit: Share,
+    exposed: Exposed,
+    input: ReceiverStream<ConnectRequest>,
+) -> Result<Output, ApiError> {
+    let first = ConnectRequest {
+        id: exposed.vm.to_string(),
+        target: Some(connect_request::Target::Port(exposed.port.get().into())),
+        data: Vec::new(),
+    };
+    let owner = owner(&place.backend, &first.id, no_connection)?;
+    let input = stream::iter([first]).chain(input);
+    let call = |mut server: Server| async move { server.connect(input).await };
+    elsewhere(place, permit, owner, no_connection, call).await
+}
+
+/// The first message, and the target that it names.
+pub async fn first_of(input: &mut Streaming<ConnectRequest>) -> Result<(ConnectRequest, Target), ApiError> {
+    let first = console::first_of(input, |first| &first.id).await?;
+    let port = match first.target {
+        Some(connect_request::Target::Screen(true)) => return Ok((first, Target::Screen)),
+        Some(connect_request::Target::Port(port)) => port,
+        Some(connect_request::Target::Screen(false)) | None => 0,
+    };
+    match u16::try_from(port) {
+        Ok(port) if port > 0 => Ok((first, Target::Port(port))),
+        _ => Err(ApiError::Field {
+            field: "port".to_owned(),
+            problem: format!("is {port}, but ports are numbers from 1 to 65535"),
+        }),
+    }
+}

@@ -1,0 +1,173 @@
+//! `plasmavmc.EnvironmentService`: objects that are declared together.
+//!
+//! ```text
+//!   plan       what has to change until the cluster has what is declared
+//!   apply      carries a plan out, as a job of this server
+//!   progress   how far each change is, for the others and for clients
+//!   outside    images from outside, and programs in guests
+//! ```
+//! Must never: change anything if the cluster has what is declared, or touch an object that the caller does not see.
+
+pub(super) mod apply;
+pub(super) mod outside;
+mod plan;
+mod progress;
+
+use std::sync::Arc;
+
+use outside::{CallsOf, Outside};
+use plasmavmc_core::scope::Scope;
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_proto::api;
+use plasmavmc_proto::api::environment_service_server::EnvironmentService;
+use plasmavmc_proto::api::{
+    ApplyEnvironmentRequest, EnvironmentPlan, ForgetEnvironmentRequest, ForgetEnvironmentResponse,
+    ListEnvironmentsRequest, ListEnvironmentsResponse, PlanEnvironmentRequest,
+};
+use plasmavmc_store::{Key, Transaction};
+use plasmavmc_types::{Environment, EnvironmentObject, Role, ShortName};
+use tonic::{Request, Response, Status};
+
+use crate::Api;
+use crate::backend::Backend;
+use crate::caller::Identity;
+use crate::error::{ApiError, EnvironmentError};
+use crate::vms::service::hide_from;
+
+pub(super) async fn list(backend: &Backend) -> Result<ListEnvironmentsResponse, ApiError> {
+    backend.catch_up().await?;
+    let environments = backend.cache.read(|view| {
+        let environments = view.environments.values();
+        environments
+            .filter_map(|known| shown(&backend.scope, view, &known.value))
+            .collect()
+    });
+    Ok(ListEnvironmentsResponse { environments })
+}
+
+/// Whether the caller may hear of an object. Only VMs belong to somebody.
+fn is_seen(scope: &Scope, view: &ClusterView, object: &EnvironmentObject) -> bool {
+    match object {
+        EnvironmentObject::Vm { id, .. } => scope.sees(view, *id),
+        EnvironmentObject::Network(_) | EnvironmentObject::Image(_) => true,
+    }
+}
+
+/// The environment with the objects that the caller sees. Limited users see only those with VMs of their own.
+fn shown(scope: &Scope, view: &ClusterView, known: &Environment) -> Option<api::Environment> {
+    let is_gone =
+        |object: &EnvironmentObject| matches!(object, EnvironmentObject::Vm { id, .. } if !view.vms.contains_key(id));
+    let seen = known
+        .objects
+        .iter()
+        .filter(|object| is_seen(scope, view, object) && !is_gone(object));
+    let objects = seen.map(|object| {
+        let (kind, name) = match object {
+            EnvironmentObject::Vm { id, name } => {
+                let now = view.vms.get(id).and_then(|vm| vm.name());
+                ("vm", now.unwrap_or(name).to_string())
+            }
+            EnvironmentObject::Network(name) => ("network", name.to_string()),
+            EnvironmentObject::Image(name) => ("image", name.to_string()),
+        };
+        let kind = kind.to_owned();
+        api::EnvironmentObject { kind, name }
+    });
+    let objects: Vec<api::EnvironmentObject> = objects.collect();
+    let has_vm = objects.iter().any(|object| object.kind == "vm");
+    (has_vm || !scope.is_limited()).then(|| api::Environment {
+        name: known.name.to_string(),
+        objects,
+        applied_at_ms: known.applied_at_ms,
+        applied_by: match scope.is_limited() {
+            true => String::new(),
+            false => known.applied_by.clone(),
+        },
+    })
+}
+
+/// Forgets what the caller sees of an environment.
+pub(super) async fn forget(backend: &Backend, name: &str) -> Result<(), ApiError> {
+    let unknown = || EnvironmentError::NotFound(name.to_owned());
+    let environment = ShortName::new(name).map_err(|_| unknown())?;
+    let forgets = backend.change(|view| {
+        let known = view.environments.get(&environment).ok_or_else(unknown)?;
+        shown(&backend.scope, view, &known.value).ok_or_else(unknown)?;
+        let key = Key::Environment(environment.clone());
+        let write = Transaction::new().expect(key.clone(), known.revision);
+        if !backend.scope.is_limited() {
+            return Ok(Some(write.delete(key)));
+        }
+        let mut next = known.value.clone();
+        let is_vm = |object: &EnvironmentObject| matches!(object, EnvironmentObject::Vm { .. });
+        next.objects
+            .retain(|object| !(is_vm(object) && is_seen(&backend.scope, view, object)));
+        next.scripts.retain(|done| !backend.scope.sees(view, done.vm));
+        Ok(Some(write.put(next)))
+    });
+    forgets.await
+}
+
+pub(super) async fn planned(
+    backend: &Backend,
+    role: Role,
+    outside: &dyn Outside,
+    request: &PlanEnvironmentRequest,
+) -> Result<EnvironmentPlan, ApiError> {
+    let mut plan = plan::plan(backend, role, outside, request).await?.shown();
+    for change in &mut plan.changes {
+        let specs = change.vm_before.iter_mut().chain(&mut change.vm_after);
+        specs.for_each(|spec| hide_from(role, spec));
+    }
+    Ok(plan)
+}
+
+impl Api {
+    fn calls_of<T>(&self, request: &Request<T>) -> Result<CallsOf, ApiError> {
+        let identity = request.extensions().get::<Identity>().cloned();
+        let identity = identity.ok_or_else(|| ApiError::Internal("a call has no caller".to_owned()))?;
+        let api = self.clone();
+        Ok(CallsOf { api, identity })
+    }
+}
+
+#[tonic::async_trait]
+impl EnvironmentService for Api {
+    async fn plan_environment(
+        &self,
+        request: Request<PlanEnvironmentRequest>,
+    ) -> Result<Response<EnvironmentPlan>, Status> {
+        let (backend, calls) = (self.backend(&request)?, self.calls_of(&request)?);
+        let backend = backend.called_by(request.remote_addr());
+        let plan = planned(&backend, calls.identity.role, &calls, request.get_ref()).await?;
+        Ok(Response::new(plan))
+    }
+
+    type ApplyEnvironmentStream = apply::Output;
+
+    async fn apply_environment(
+        &self,
+        request: Request<ApplyEnvironmentRequest>,
+    ) -> Result<Response<Self::ApplyEnvironmentStream>, Status> {
+        let (backend, calls) = (self.backend(&request)?, self.calls_of(&request)?);
+        let backend = backend.called_by(request.remote_addr());
+        let caller = calls.identity.clone();
+        let output = apply::apply(backend, &caller, Arc::new(calls), request.into_inner()).await?;
+        Ok(Response::new(output))
+    }
+
+    async fn list_environments(
+        &self,
+        request: Request<ListEnvironmentsRequest>,
+    ) -> Result<Response<ListEnvironmentsResponse>, Status> {
+        Ok(Response::new(list(&self.backend(&request)?).await?))
+    }
+
+    async fn forget_environment(
+        &self,
+        request: Request<ForgetEnvironmentRequest>,
+    ) -> Result<Response<ForgetEnvironmentResponse>, Status> {
+        forget(&self.backend(&request)?, &request.get_ref().name).await?;
+        Ok(Response::new(ForgetEnvironmentResponse {}))
+    }
+}

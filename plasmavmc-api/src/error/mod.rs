@@ -1,0 +1,661 @@
+//! Every error that a call can return, and the one table that maps them to gRPC.
+//!
+//! Each error has a code, a reason for programs (`ErrorInfo.reason`, domain `plasmavmc`), and a sentence for people
+//! that says what to do. Invalid fields are listed as `BadRequest` violations.
+
+mod environments;
+
+pub use environments::EnvironmentError;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use chainfire::kv::KvError;
+use plasmavmc_core::lifecycle::Rejection;
+use plasmavmc_types::{
+    HostId, Invalid, Operation, OperationError, OperationId, OperationState, PoolName, Role, Volume,
+};
+use tonic::{Code, Status};
+use tonic_types::{ErrorDetails, StatusExt};
+
+use crate::one_line::one_line;
+use plasmavmc_store::{StoreError, WriteError};
+
+/// The longest sentence of an error, and the longest description of one field. They travel in headers, of which many
+/// clients accept no more than 16 KiB.
+const MESSAGE_BYTES: usize = 1024;
+/// The longest description of all fields together.
+const FIELDS_BYTES: usize = 4096;
+/// The domain of the reasons.
+pub const DOMAIN: &str = "plasmavmc";
+const NO_QUORUM_REMEDY: &str = "start the servers that are down, or mend the network between them; what this server \
+                                knows can be read with `stale`";
+/// When to retry a call to a server that has just started.
+const STARTS_WITHIN: Duration = Duration::from_millis(200);
+
+/// Why a call failed.
+#[derive(Debug, Clone, PartialEq, thiserror::Error)]
+pub enum ApiError {
+    #[error("this server belongs to no cluster: create a cluster, or join one")]
+    NotInACluster,
+    #[error("this server has just started and opens its store: try again in a moment, or ask another server")]
+    Starting,
+    #[error("{0}")]
+    Invalid(#[from] Invalid),
+    #[error("{field} {problem}")]
+    Field { field: String, problem: String },
+    #[error("there is no VM {0}")]
+    VmNotFound(String),
+    #[error("there is no host {0}")]
+    HostNotFound(String),
+    #[error("there is no operation {0}; ended ones are kept for a while only")]
+    OperationNotFound(String),
+    #[error("there is no network {0}")]
+    NetworkNotFound(String),
+    #[error("there is a network {0} already: update it, or choose another name")]
+    NetworkNameTaken(String),
+    #[error("VM {vm} is plugged into network {network}: plug it in elsewhere first, or delete it")]
+    NetworkInUse { network: String, vm: String },
+    #[error(
+        "there is a VM {0} already: update it, delete it, or choose \
+         another name"
+    )]
+    NameTaken(String),
+    #[error("the name {0} is taken: choose another one")]
+    NameHidden(String),
+    #[error("vmid {0} is taken: choose another, or leave it out and one is allotted")]
+    VmidTaken(u32),
+    #[error("request id {0} was used for something else: use a new id for each request")]
+    RequestIdReused(String),
+    #[error("the VM of request {0} has been deleted since")]
+    RequestOutlived(String),
+    #[error("the VM is at generation {now}, not {asked}: somebody changed it; read it again, then change it")]
+    StaleGeneration { asked: u64, now: u64 },
+    #[error("{}", .0.message)]
+    Rejected(Rejection),
+    #[error(transparent)]
+    Failed(#[from] OperationError),
+    /// The refusal of the host that a call was forwarded to, with its encoded details.
+    #[error("{0}")]
+    Forwarded(OperationError, Bytes),
+    #[error("there is no pool {0}, or its host cannot be reached")]
+    PoolNotFound(PoolName),
+    #[error("{}: {}", .0.title(), error_of(.0).map_or("it was cancelled", |error| &error.message))]
+    OperationEnded(Box<Operation>),
+    #[error("operation {operation} goes on ({step}): wait for its end")]
+    StillUnderWay { operation: OperationId, step: String },
+    #[error("others changed the same thing at the same time ({tries} tries): try again")]
+    Contended { tries: u32 },
+    #[error("{0}")]
+    Kv(KvError),
+    #[error("this server has not heard of the latest changes within {} ms: try again, ask another server, or ask with `stale`", .0.as_millis())]
+    Behind(Duration),
+    #[error(
+        "this server has no more watches for this client, which may have {limit}: close some, or ask another server"
+    )]
+    TooManyWatches { limit: usize },
+    #[error(
+        "this server has no more consoles for this client, which may have {limit}: close some, or ask another server"
+    )]
+    TooManyConsoles { limit: usize },
+    #[error("it has no more connections to guests for this server, which may have {limit}: close some")]
+    TooManyConnections { limit: usize },
+    #[error("this server holds as many unfinished requests as it may: try again in a moment, or ask another server")]
+    TooManyRequests,
+    #[error("the request was not whole within {} s: send it at once", .0.as_secs())]
+    RequestLate(Duration),
+    #[error(
+        "changes since revision {asked} are no longer kept: begin again without a revision, which lists everything first"
+    )]
+    RevisionGone { asked: u64 },
+    #[error(
+        "revision {asked} does not exist yet, the store is at {current}: resume with a revision this cluster gave out"
+    )]
+    RevisionAhead { asked: u64, current: u64 },
+    #[error("the stream fell behind: resume from the last revision it gave")]
+    FellBehind,
+    #[error("this server is stopping: call another one, or this one in a moment")]
+    Stopping,
+    #[error("{0} is not served on this port: reflection lists what is, and the store is only read here")]
+    NoMethod(String),
+    #[error(
+        "this server does not know itself by the name {0}, which a web page could have chosen: call it by its address, or \
+         add the name to `names` under [server] in its settings file"
+    )]
+    UnknownName(String),
+    #[error(
+        "the web page {0} may not call this server: only pages that it serves itself may. If this is your proxy, add its \
+         name to `names` under [server] in the settings file"
+    )]
+    ForeignPage(String),
+    #[error("this server speaks TLS with other machines: connect with TLS, and log in")]
+    NotEncrypted,
+    #[error(
+        "you are not logged in. On a host, use sudo, or join the group plasmavmc ('sudo adduser NAME plasmavmc'). \
+         Elsewhere, in a container, or with plain HTTP, log in as a user of the cluster"
+    )]
+    NotLoggedIn,
+    #[error("this login is not one of the cluster, or no longer: ask an admin for a new one")]
+    LoginRefused,
+    #[error("this invitation is for a host that joins the cluster: ask an admin for the invitation of a user")]
+    LoginOfHost,
+    #[error("this login has expired: ask an admin for a new one")]
+    LoginExpired,
+    #[error(transparent)]
+    Browser(#[from] BrowserError),
+    #[error("{0}")]
+    AlertNotSent(String),
+    #[error(
+        "{who} may not do this: it needs the role {needed}, and {who} has {role}. {}",
+        way_to(*needed, who)
+    )]
+    RoleTooLow { who: String, role: Role, needed: Role },
+    #[error("only an admin may {0}: ask one, or call as root on a host")]
+    NeedsAdmin(String),
+    #[error("only users who see all VMs may {0}: ask an admin")]
+    NeedsFullView(&'static str),
+    #[error("there is no user {0}")]
+    UserNotFound(String),
+    #[error("there is a user {0} already: choose another name, or remove that one first")]
+    UserNameTaken(String),
+    #[error("{name} cannot be the name of this image, because {what}: choose another name, or replace the image")]
+    ImageNameTaken { name: String, what: &'static str },
+    #[error("there is no image {0}")]
+    ImageNotFound(String),
+    #[error(
+        "no publisher of image {name} is known: an image outside the catalogue needs a URL or a file{}",
+        did_you_mean(.nearest)
+    )]
+    NoOffer { name: String, nearest: Vec<String> },
+    #[error("{message}")]
+    Guest {
+        code: Code,
+        reason: &'static str,
+        message: String,
+    },
+    #[error("{message}")]
+    Pull {
+        code: Code,
+        reason: &'static str,
+        message: String,
+    },
+    #[error("pool {pool} is not on this host: send the file to host {host}")]
+    PoolElsewhere { pool: String, host: String },
+    #[error("there is no volume {volume}{}", but_for(.silent))]
+    VolumeNotFound { volume: String, silent: Vec<String> },
+    #[error("{volume} is not deleted: {why}")]
+    VolumeStays { volume: Volume, code: Code, why: String },
+    #[error("this host is a witness, which only votes: ask another server")]
+    Witness,
+    #[error("{0}")]
+    Environment(#[from] EnvironmentError),
+    /// As another server of the cluster answered, or as a client broke off.
+    #[error("{message}")]
+    Elsewhere { code: Code, message: String },
+    #[error("VM {vm} has no console now: {why}")]
+    NoConsole { vm: String, why: String },
+    #[error("VM {vm} cannot be reached now: {why}")]
+    NoConnection { vm: String, why: String },
+    #[error("the guest of VM {vm} reports nothing now: {why}")]
+    NoTelemetry { vm: String, why: String },
+    #[error("the host {host} of this VM cannot be reached: {why}")]
+    HostUnreachable { host: String, why: String },
+    #[error("this host cannot store the new key of the cluster: {0}")]
+    CannotStoreKey(String),
+    #[error("host {0} was removed from the cluster: its certificate is worth nothing any more")]
+    HostRemoved(HostId),
+    #[error("{0}")]
+    Token(TokenError),
+    #[error("{0}")]
+    Cluster(ClusterError),
+    #[error("{0}: this is a mistake in the program, please report it")]
+    Internal(String),
+}
+
+/// Why a join token is refused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum TokenError {
+    #[error("the invitation is not one of this cluster, or no longer: create a new join token")]
+    Unknown,
+    #[error("this invitation is for a person who logs in: a host needs a join token")]
+    OfUser,
+    #[error("the invitation has expired: create a new join token")]
+    Expired,
+    #[error("the invitation has been used up: create a new join token")]
+    UsedUp,
+}
+
+/// Why founding, joining or changing a cluster fails.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ClusterError {
+    #[error("this server belongs to a cluster already ({0}); a directory belongs to one cluster for good")]
+    AlreadyMember(String),
+    #[error("this server is just founding or joining a cluster: wait for the end of that")]
+    UnderWay,
+    #[error("the cluster has a host {name} already ({host}): start this server with another --name")]
+    HostNameTaken { name: String, host: HostId },
+    #[error(
+        "this machine says that it is host {host} ({id}), which belongs to the cluster already. If its disk is a copy of \
+         that host's, let it join with an empty directory. If it is that host and has lost its store, first remove \
+          it from the cluster as dead"
+    )]
+    HostIdTaken { host: String, id: HostId },
+    #[error(
+        "{address} is the address of host {host}: give this server another one, or, if {host} is gone for good, \
+         remove it from the cluster as dead"
+    )]
+    HostAddressTaken { address: String, host: String },
+    #[error("{reason}")]
+    CannotJoin { reason: String },
+    #[error("the cluster cannot be founded: {reason}")]
+    CannotFound { reason: String },
+    #[error("host {host} has VMs ({vms}): {remedy}")]
+    HostHasVms {
+        host: String,
+        vms: String,
+        remedy: &'static str,
+    },
+    #[error("host {host} is alive: stop its server first, so that it does not go on as if it belonged here")]
+    HostAlive { host: String },
+    #[error("host {host} is silent: say that it will never come back (`dead`), or bring it back first")]
+    HostSilent { host: String },
+    #[error("host {host} is the one that answers: ask another server of the cluster to remove it")]
+    HostIsMe { host: String },
+    #[error("a witness cannot found a cluster: it runs no VMs; begin on a host that does, and let the witness join it")]
+    WitnessFounds,
+    #[error("the cluster has {voters} voters, as many as are good: a witness would not vote, so it is of no use")]
+    WitnessWithoutVote { voters: usize },
+    #[error("{host} is a witness: it runs no VMs, so that there is nothing to drain; just stop its server")]
+    HostIsWitness { host: String },
+    #[error(
+        "host {host} has no open session: there is nothing to prepare. What ran on it is treated as after a failure"
+    )]
+    HostIsNotHere { host: String },
+    #[error(
+        "host {host} was lost when the cluster was recovered: see that it runs no VMs, remove it from the cluster \
+         as dead, and let it join with an empty directory"
+    )]
+    HostUnconfirmed { host: String },
+    #[error(
+        "host {host} runs a version that does not say under which timings it sends heartbeats: upgrade its server first, then \
+         change them"
+    )]
+    HostSaysNoTimings { host: String },
+    #[error("the members of the store cannot be changed: {reason}")]
+    Membership { reason: String },
+    #[error(
+        "every host has to take the new key of the cluster, and some do not: {hosts}. Start them, or remove them from the cluster as dead; then rotate the CA again. Until then the old key \
+         stays valid"
+    )]
+    KeyNotTaken { hosts: String },
+    #[error(
+        "these hosts have the new key of the cluster and do not use it yet: {hosts}. Start them, or remove them from the cluster as dead; then rotate the CA again. Until then the old key \
+         is accepted as well"
+    )]
+    OldKeyInUse { hosts: String },
+    #[error("the key of the cluster is being replaced: try again in a minute. If this stays so, rotate the CA again")]
+    KeyChangeUnderWay,
+}
+
+impl TokenError {
+    const fn reason(self) -> &'static str {
+        match self {
+            TokenError::Unknown => "TOKEN_UNKNOWN",
+            TokenError::OfUser => "TOKEN_OF_USER",
+            TokenError::Expired => "TOKEN_EXPIRED",
+            TokenError::UsedUp => "TOKEN_USED_UP",
+        }
+    }
+}
+
+impl ClusterError {
+    const fn row(&self) -> (Code, &'static str) {
+        match self {
+            ClusterError::AlreadyMember(_) => (Code::FailedPrecondition, "IN_A_CLUSTER"),
+            ClusterError::UnderWay => (Code::Aborted, "CLUSTER_CHANGE_UNDER_WAY"),
+            ClusterError::HostNameTaken { .. } => (Code::AlreadyExists, "HOST_NAME_TAKEN"),
+            ClusterError::HostIdTaken { .. } => (Code::AlreadyExists, "HOST_ID_TAKEN"),
+            ClusterError::HostAddressTaken { .. } => (Code::AlreadyExists, "HOST_ADDRESS_TAKEN"),
+            ClusterError::CannotJoin { .. } => (Code::FailedPrecondition, "CANNOT_JOIN"),
+            ClusterError::CannotFound { .. } => (Code::FailedPrecondition, "CANNOT_FOUND"),
+            ClusterError::HostHasVms { .. } => (Code::FailedPrecondition, "HOST_HAS_VMS"),
+            ClusterError::HostAlive { .. } => (Code::FailedPrecondition, "HOST_ALIVE"),
+            ClusterError::HostSilent { .. } => (Code::FailedPrecondition, "HOST_SILENT"),
+            ClusterError::HostIsMe { .. } => (Code::FailedPrecondition, "HOST_IS_THIS_ONE"),
+            ClusterError::WitnessFounds => (Code::FailedPrecondition, "WITNESS_FOUNDS"),
+            ClusterError::WitnessWithoutVote { .. } => (Code::FailedPrecondition, "WITNESS_WITHOUT_VOTE"),
+            ClusterError::HostIsWitness { .. } => (Code::FailedPrecondition, "HOST_IS_WITNESS"),
+            ClusterError::HostIsNotHere { .. } => (Code::FailedPrecondition, "HOST_IS_NOT_HERE"),
+            ClusterError::HostUnconfirmed { .. } => (Code::FailedPrecondition, "HOST_UNCONFIRMED"),
+            ClusterError::HostSaysNoTimings { .. } => (Code::FailedPrecondition, "HOST_SAYS_NO_TIMINGS"),
+            ClusterError::Membership { .. } => (Code::FailedPrecondition, "MEMBERSHIP"),
+            ClusterError::KeyNotTaken { .. } => (Code::FailedPrecondition, "KEY_NOT_TAKEN"),
+            ClusterError::OldKeyInUse { .. } => (Code::FailedPrecondition, "OLD_KEY_IN_USE"),
+            ClusterError::KeyChangeUnderWay => (Code::Aborted, "KEY_CHANGE_UNDER_WAY"),
+        }
+    }
+}
+
+/// How somebody gets to do what needs this role. Nobody has to become an admin for a single call.
+fn way_to(role: Role, who: &str) -> String {
+    match role {
+        Role::Admin => "Ask an admin, or call as root on a host".to_owned(),
+        role => format!("An admin can add {who} again with the role {role}"),
+    }
+}
+
+fn did_you_mean(nearest: &[String]) -> String {
+    match nearest {
+        [] => String::new(),
+        nearest => format!(". Did you mean {}?", nearest.join(", ")),
+    }
+}
+
+/// The hosts that may have what was not found.
+fn but_for(silent: &[String]) -> String {
+    match silent {
+        [] => String::new(),
+        silent => format!(
+            " on the hosts that answer, but others may have it ({})",
+            silent.join("; ")
+        ),
+    }
+}
+
+fn row_of_ended(operation: &Operation) -> (Code, &str) {
+    match error_of(operation) {
+        Some(error) => (code_of(error.code), &error.reason),
+        None => (Code::Aborted, "OPERATION_CANCELLED"),
+    }
+}
+
+fn error_of(operation: &Operation) -> Option<&OperationError> {
+    match &operation.state {
+        OperationState::Failed(error) => Some(error),
+        _ => None,
+    }
+}
+
+/// The table of the store's errors: what they mean for an API call.
+fn kv_row(error: &KvError) -> (Code, &'static str) {
+    match error {
+        KvError::NoLeader { .. } => (Code::Unavailable, "NO_QUORUM"),
+        KvError::Unavailable { .. } => (Code::Unavailable, "STORE_UNAVAILABLE"),
+        KvError::Timeout { .. } => (Code::Unavailable, "STORE_TIMEOUT"),
+        KvError::OutcomeUnknown { .. } => (Code::Unknown, "OUTCOME_UNKNOWN"),
+        KvError::DiskFull { .. } => (Code::ResourceExhausted, "DISK_FULL"),
+        KvError::Overloaded { .. } => (Code::ResourceExhausted, "OVERLOADED"),
+        KvError::TooMany { .. } => (Code::ResourceExhausted, "TOO_MANY"),
+        KvError::Compacted { .. } => (Code::OutOfRange, "REVISION_COMPACTED"),
+        KvError::FutureRevision { .. } => (Code::OutOfRange, "REVISION_AHEAD"),
+        KvError::SlowWatcher { .. } => (Code::Aborted, "FELL_BEHIND"),
+        KvError::ValueTooLarge { .. } | KvError::TxnTooLarge { .. } | KvError::TxnTooManyOps { .. } => {
+            (Code::InvalidArgument, "TOO_LARGE")
+        }
+        _ => (Code::Internal, "STORE_ERROR"),
+    }
+}
+
+impl ApiError {
+    /// The table: code and reason of each error.
+    fn row(&self) -> (Code, &str) {
+        match self {
+            ApiError::NotInACluster => (Code::FailedPrecondition, "NOT_IN_A_CLUSTER"),
+            ApiError::Starting => (Code::Unavailable, "STARTING"),
+            ApiError::Invalid(_) | ApiError::Field { .. } => (Code::InvalidArgument, "INVALID_ARGUMENT"),
+            ApiError::VmNotFound(_) | ApiError::RequestOutlived(_) => (Code::NotFound, "VM_NOT_FOUND"),
+            ApiError::HostNotFound(_) => (Code::NotFound, "HOST_NOT_FOUND"),
+            ApiError::OperationNotFound(_) => (Code::NotFound, "OPERATION_NOT_FOUND"),
+            ApiError::NetworkNotFound(_) => (Code::NotFound, "NETWORK_NOT_FOUND"),
+            ApiError::NameTaken(_) | ApiError::NameHidden(_) => (Code::AlreadyExists, "NAME_TAKEN"),
+            ApiError::NetworkNameTaken(_) | ApiError::UserNameTaken(_) => (Code::AlreadyExists, "NAME_TAKEN"),
+            ApiError::NetworkInUse { .. } => (Code::FailedPrecondition, "NETWORK_IN_USE"),
+            ApiError::VmidTaken(_) => (Code::AlreadyExists, "VMID_TAKEN"),
+            ApiError::RequestIdReused(_) => (Code::AlreadyExists, "REQUEST_ID_REUSED"),
+            ApiError::StaleGeneration { .. } => (Code::Aborted, "STALE_GENERATION"),
+            ApiError::Rejected(rejection) => (code_of(rejection.code.number()), rejection.reason),
+            ApiError::OperationEnded(operation) => row_of_ended(operation),
+            ApiError::PoolNotFound(_) => (Code::NotFound, "POOL_NOT_FOUND"),
+            ApiError::Failed(error) | ApiError::Forwarded(error, _) => (code_of(error.code), &error.reason),
+            ApiError::StillUnderWay { .. } => (Code::DeadlineExceeded, "STILL_UNDER_WAY"),
+            ApiError::Contended { .. } => (Code::Aborted, "CONTENDED"),
+            ApiError::Kv(error) => kv_row(error),
+            ApiError::Behind(_) => (Code::Unavailable, "BEHIND"),
+            ApiError::TooManyWatches { .. } => (Code::ResourceExhausted, "TOO_MANY_WATCHES"),
+            ApiError::TooManyConsoles { .. } => (Code::ResourceExhausted, "TOO_MANY_CONSOLES"),
+            ApiError::TooManyConnections { .. } => (Code::ResourceExhausted, "TOO_MANY_CONNECTIONS"),
+            ApiError::TooManyRequests => (Code::ResourceExhausted, "TOO_MANY_REQUESTS"),
+            ApiError::RequestLate(_) => (Code::DeadlineExceeded, "REQUEST_LATE"),
+            ApiError::RevisionGone { .. } => (Code::OutOfRange, "REVISION_COMPACTED"),
+            ApiError::RevisionAhead { .. } => (Code::OutOfRange, "REVISION_AHEAD"),
+            ApiError::FellBehind => (Code::Aborted, "FELL_BEHIND"),
+            ApiError::Stopping => (Code::Unavailable, "STOPPING"),
+            ApiError::NoMethod(_) => (Code::Unimplemented, "NO_SUCH_METHOD"),
+            ApiError::UnknownName(_) => (Code::FailedPrecondition, "UNKNOWN_NAME"),
+            ApiError::ForeignPage(_) => (Code::PermissionDenied, "FOREIGN_PAGE"),
+            ApiError::NotEncrypted => (Code::Unauthenticated, "NOT_ENCRYPTED"),
+            ApiError::NotLoggedIn => (Code::Unauthenticated, "NOT_LOGGED_IN"),
+            ApiError::LoginRefused => (Code::Unauthenticated, "LOGIN_REFUSED"),
+            ApiError::LoginOfHost => (Code::Unauthenticated, "LOGIN_OF_HOST"),
+            ApiError::LoginExpired => (Code::Unauthenticated, "LOGIN_EXPIRED"),
+            ApiError::Browser(error) => error.row(),
+            ApiError::AlertNotSent(_) => (Code::FailedPrecondition, "ALERT_NOT_SENT"),
+            ApiError::RoleTooLow { .. } => (Code::PermissionDenied, "ROLE_TOO_LOW"),
+            ApiError::NeedsAdmin(_) => (Code::PermissionDenied, "NEEDS_ADMIN"),
+            ApiError::NeedsFullView(_) => (Code::PermissionDenied, "NEEDS_FULL_VIEW"),
+            ApiError::UserNotFound(_) => (Code::NotFound, "USER_NOT_FOUND"),
+
+            ApiError::ImageNameTaken { .. } => (Code::AlreadyExists, "IMAGE_NAME_TAKEN"),
+            ApiError::ImageNotFound(_) => (Code::NotFound, "IMAGE_NOT_FOUND"),
+            ApiError::NoOffer { .. } => (Code::NotFound, "IMAGE_UNKNOWN"),
+            ApiError::Guest { code, reason, .. } | ApiError::Pull { code, reason, .. } => (*code, reason),
+            ApiError::PoolElsewhere { .. } => (Code::FailedPrecondition, "POOL_ELSEWHERE"),
+            ApiError::VolumeNotFound { silent, .. } if silent.is_empty() => (Code::NotFound, "VOLUME_NOT_FOUND"),
+            ApiError::VolumeNotFound { .. } => (Code::FailedPrecondition, "HOSTS_SILENT"),
+            ApiError::VolumeStays { code, .. } => (*code, "VOLUME_STAYS"),
+            ApiError::Witness => (Code::FailedPrecondition, "WITNESS"),
+            ApiError::Environment(error) => error.row(),
+            ApiError::Elsewhere { code, .. } => (*code, "ELSEWHERE"),
+            ApiError::NoConsole { .. } => (Code::FailedPrecondition, "NO_CONSOLE"),
+            ApiError::NoConnection { .. } => (Code::FailedPrecondition, "NO_CONNECTION"),
+            ApiError::NoTelemetry { .. } => (Code::FailedPrecondition, "NO_TELEMETRY"),
+            ApiError::HostUnreachable { .. } => (Code::Unavailable, "HOST_UNREACHABLE"),
+            ApiError::CannotStoreKey(_) => (Code::FailedPrecondition, "KEY_NOT_STORED"),
+            ApiError::HostRemoved(_) => (Code::Unauthenticated, "HOST_REMOVED"),
+            ApiError::Token(error) => (Code::PermissionDenied, error.reason()),
+            ApiError::Cluster(error) => error.row(),
+            ApiError::Internal(_) => (Code::Internal, "INTERNAL"),
+        }
+    }
+
+    /// Details for programs: ids, and what would have been valid.
+    fn facts(&self) -> Vec<(String, String)> {
+        let fact = |key: &str, value: &dyn ToString| (key.to_owned(), one_line(&value.to_string(), MESSAGE_BYTES));
+        match self {
+            ApiError::StaleGeneration { now, .. } => vec![fact("generation", now)],
+            ApiError::Kv(KvError::NoLeader { .. }) => vec![fact("remedy", &NO_QUORUM_REMEDY)],
+            ApiError::Rejected(rejection) => rejection
+                .operation
+                .iter()
+                .map(|operation| fact("operation", operation))
+                .chain(rejection.details.iter().map(|(key, value)| fact(key, value)))
+                .collect(),
+            ApiError::OperationEnded(operation) => {
+                let vm = operation.vm().map(|vm| fact("vm", &vm));
+                [fact("operation", &operation.id)].into_iter().chain(vm).collect()
+            }
+            ApiError::StillUnderWay { operation, .. }
+            | ApiError::Environment(EnvironmentError::UnderWay { operation, .. }) => vec![fact("operation", operation)],
+            ApiError::NoConsole { vm, .. } | ApiError::NoConnection { vm, .. } | ApiError::NoTelemetry { vm, .. } => {
+                vec![fact("vm", vm)]
+            }
+            ApiError::NoOffer { name, .. } => vec![fact("image", name)],
+            ApiError::PoolElsewhere { host, .. }
+            | ApiError::Cluster(
+                ClusterError::HostIdTaken { host, .. }
+                | ClusterError::HostAddressTaken { host, .. }
+                | ClusterError::HostUnconfirmed { host }
+                | ClusterError::HostSilent { host },
+            ) => vec![fact("host", host)],
+            ApiError::RevisionAhead { current, .. } => vec![fact("revision", current)],
+            _ => Vec::new(),
+        }
+    }
+
+    fn violations(&self) -> Vec<(String, String)> {
+        match self {
+            ApiError::Invalid(invalid) => invalid
+                .problems()
+                .iter()
+                .map(|problem| (problem.field.clone(), problem.problem.clone()))
+                .collect(),
+            ApiError::Field { field, problem } => vec![(field.clone(), problem.clone())],
+            _ => Vec::new(),
+        }
+    }
+}
+
+fn code_of(number: u32) -> Code {
+    i32::try_from(number).map_or(Code::Unknown, Code::from_i32)
+}
+
+/// Why a browser is not logged in.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum BrowserError {
+    #[error("your login has ended: log in again")]
+    Ended,
+    #[error("this link was used already, or has expired: create a new link")]
+    LinkRefused,
+    #[error("the name or the password is wrong")]
+    WrongPassword,
+    #[error("too many wrong passwords, from your address or for this user: try again in a minute")]
+    TooManyPasswords,
+}
+
+impl BrowserError {
+    fn row(self) -> (Code, &'static str) {
+        match self {
+            Self::Ended => (Code::Unauthenticated, "LOGIN_ENDED"),
+            Self::LinkRefused => (Code::Unauthenticated, "LINK_REFUSED"),
+            Self::WrongPassword => (Code::Unauthenticated, "WRONG_PASSWORD"),
+            Self::TooManyPasswords => (Code::PermissionDenied, "TOO_MANY_PASSWORDS"),
+        }
+    }
+}
+
+impl From<ApiError> for Status {
+    fn from(error: ApiError) -> Self {
+        if matches!(error, ApiError::Internal(_)) {
+            tracing::error!(%error, "a call failed that should not have");
+        }
+        let (code, reason) = error.row();
+        if let ApiError::Forwarded(refusal, details) = &error {
+            return Status::with_details(code, &refusal.message, details.clone());
+        }
+        let mut details = ErrorDetails::with_error_info(
+            reason,
+            DOMAIN,
+            error.facts().into_iter().collect::<std::collections::HashMap<_, _>>(),
+        );
+        if matches!(error, ApiError::Starting) {
+            details.set_retry_info(Some(STARTS_WITHIN));
+        }
+        let mut room = FIELDS_BYTES;
+        for (field, problem) in error.violations() {
+            let (field, problem) = (one_line(&field, MESSAGE_BYTES), one_line(&problem, MESSAGE_BYTES));
+            room = room.saturating_sub(field.len() + problem.len());
+            if room == 0 {
+                break;
+            }
+            details.add_bad_request_violation(field, problem);
+        }
+        Status::with_error_details(code, one_line(&error.to_string(), MESSAGE_BYTES), details)
+    }
+}
+
+impl From<KvError> for ApiError {
+    fn from(error: KvError) -> Self {
+        ApiError::Kv(error)
+    }
+}
+
+/// For transactions whose caller does not handle a race.
+impl From<WriteError> for ApiError {
+    fn from(error: WriteError) -> Self {
+        match error {
+            WriteError::Kv(error) => ApiError::Kv(error),
+            WriteError::Raced => ApiError::Contended { tries: 1 },
+            error @ WriteError::Unguarded { .. } => ApiError::Internal(error.to_string()),
+        }
+    }
+}
+
+impl From<Rejection> for ApiError {
+    fn from(rejection: Rejection) -> Self {
+        ApiError::Rejected(rejection)
+    }
+}
+
+impl From<Status> for ApiError {
+    fn from(status: Status) -> Self {
+        let (code, message) = (status.code(), status.message().to_owned());
+        match status.get_details_error_info() {
+            Some(info) => ApiError::Forwarded(
+                OperationError {
+                    code: code as u32,
+                    reason: info.reason,
+                    message,
+                },
+                Bytes::copy_from_slice(status.details()),
+            ),
+            None => ApiError::Elsewhere { code, message },
+        }
+    }
+}
+
+impl ApiError {
+    /// The error of a call to another server, with the reason that this server gave.
+    pub fn of_host(host: &str, status: Status) -> Self {
+        match Self::from(status) {
+            ApiError::Elsewhere { message, .. } => ApiError::Elsewhere {
+                code: Code::Unavailable,
+                message: format!("host {host}: {message}"),
+            },
+            answered => answered,
+        }
+    }
+}
+
+impl From<TokenError> for ApiError {
+    fn from(error: TokenError) -> Self {
+        ApiError::Token(error)
+    }
+}
+
+impl From<ClusterError> for ApiError {
+    fn from(error: ClusterError) -> Self {
+        ApiError::Cluster(error)
+    }
+}
+
+impl From<StoreError> for ApiError {
+    fn from(error: StoreError) -> Self {
+        match error {
+            StoreError::Contended { attempts } => ApiError::Contended { tries: attempts },
+            StoreError::Behind(waited) => ApiError::Behind(waited),
+            StoreError::Stopping => ApiError::Stopping,
+            StoreError::Write(error) => error.into(),
+        }
+    }
+}
+
+impl From<ApiError> for OperationError {
+    fn from(error: ApiError) -> Self {
+        let (code, reason) = error.row();
+        Self {
+            code: code as u32,
+            reason: reason.to_owned(),
+            message: one_line(&error.to_string(), MESSAGE_BYTES),
+        }
+    }
+}

@@ -1,0 +1,303 @@
+//! `plasmavmc.EventService`: streams events as they happen. core::events turns changes into text.
+
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use plasmavmc_core::events;
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_proto::api;
+use plasmavmc_proto::api::WatchEventsRequest;
+use plasmavmc_proto::api::event_service_server::EventService;
+use plasmavmc_store::clock::wall_ms;
+use plasmavmc_store::{Change, Changes, ChangesError, Entry, Key, task};
+use plasmavmc_types::{HostId, Role, VmId};
+use prost::Message;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status};
+
+use crate::backend::Backend;
+use crate::caller::Caller;
+use crate::error::ApiError;
+use crate::seen::SeenVms;
+use crate::shares::Share;
+use crate::{Api, find_host, history};
+
+/// How many events a slow client may lag behind.
+const QUEUE: usize = 1024;
+/// A client that reads nothing for this long counts as gone.
+const SEND_WITHIN: Duration = Duration::from_secs(30);
+
+const ALL_CALLERS: &str = "*";
+
+type Outcome = Result<api::Event, Status>;
+
+pub(super) async fn watch(
+    backend: Backend,
+    request: WatchEventsRequest,
+    role: Role,
+) -> Result<mpsc::Receiver<Outcome>, ApiError> {
+    if !request.by.is_empty() && role < Role::Admin {
+        return Err(ApiError::NeedsAdmin("see who did what".to_owned()));
+    }
+    let permit = backend.watch_permit()?;
+    backend.catch_up().await?;
+    let (asked, changes) = backend.cache.follow(|view| {
+        let vm = match request.vm.as_str() {
+            "" => None,
+            vm => Some(backend.find_vm(view, vm)?),
+        };
+        let host = match request.host.as_str() {
+            "" => None,
+            host => Some(find_host(view, host)?),
+        };
+        let calls = match request.by.as_str() {
+            "" => Vec::new(),
+            _ => calls_after(view, request.from_revision),
+        };
+        Ok::<_, ApiError>((view.revision, vm, host, calls, SeenVms::now(&backend.scope, view)))
+    });
+    let (revision, vm, host, calls, seen) = asked?;
+    let past = match request.from_revision {
+        0 => Vec::new(),
+        _ if !request.by.is_empty() => calls,
+        from => history::between(&backend, from, revision).await?,
+    };
+    let mut seen = seen.before(&past);
+    let (sender, receiver) = mpsc::channel(QUEUE);
+    let mut teller = Teller {
+        backend,
+        vm,
+        host,
+        by: request.by,
+        sees_callers: role >= Role::Admin,
+        sender,
+        permit,
+    };
+    // Changes contain whole specifications, so only their events wait for the client.
+    let past = teller.events(&past, &times_of_past(&past), &mut seen);
+    let bytes = past.iter().map(|event| size_of_val(event) + event.encoded_len()).sum();
+    if !teller.permit.grow_for_answer(bytes) {
+        return Err(ApiError::TooManyRequests);
+    }
+    task::spawn(teller.run(past, changes, seen));
+    Ok(receiver)
+}
+
+/// The stored calls that were written after this revision. The history of the store does not go back as far.
+fn calls_after(view: &ClusterView, from: u64) -> Vec<Change> {
+    let calls = view.audit.iter().filter(|(_, record)| record.revision > from);
+    let calls = calls.map(|(id, record)| Change {
+        revision: record.revision,
+        key: Key::Audit(*id),
+        before: None,
+        after: Some(Entry::Audit(*id, record.value.clone())),
+        is_unreadable: false,
+    });
+    let mut calls: Vec<Change> = calls.collect();
+    calls.sort_by_key(|call| call.revision);
+    calls
+}
+
+struct Teller {
+    backend: Backend,
+    vm: Option<VmId>,
+    host: Option<HostId>,
+    /// Only calls of this caller; empty: everything.
+    by: String,
+    sees_callers: bool,
+    sender: mpsc::Sender<Outcome>,
+    permit: Share,
+}
+
+/// The client has gone, or does not read.
+struct Gone;
+
+impl Teller {
+    async fn run(self, past: Vec<api::Event>, changes: Changes, seen: SeenVms) {
+        let error = tokio::select! {
+            () = self.sender.closed() => return,
+            () = self.backend.stop.cancelled() => ApiError::Stopping,
+            ended = self.stream(past, changes, seen) => match ended {
+                Ok(error) => error,
+                Err(Gone) => return,
+            },
+        };
+        // A client that has disconnected needs no reason.
+        let _ = self.sender.try_send(Err(error.into()));
+    }
+
+    async fn stream(&self, past: Vec<api::Event>, mut changes: Changes, mut seen: SeenVms) -> Result<ApiError, Gone> {
+        self.tell(past).await?;
+        loop {
+            match changes.next().await {
+                Ok(batch) => {
+                    let now_ms = wall_ms();
+                    let times: Vec<u64> = batch.iter().map(|change| at_ms(change).unwrap_or(now_ms)).collect();
+                    self.tell(self.events(&batch, &times, &mut seen)).await?;
+                }
+                Err(ChangesError::Lagged { .. }) => return Ok(ApiError::FellBehind),
+                Err(ChangesError::Stopped) => return Ok(ApiError::Stopping),
+            }
+        }
+    }
+
+    fn events(&self, changes: &[Change], at_ms: &[u64], seen: &mut SeenVms) -> Vec<api::Event> {
+        self.backend.cache.read(|view| {
+            let (mut told, mut times) = (Vec::<api::Event>::new(), at_ms.iter());
+            for transaction in changes.chunk_by(|one, next| one.revision == next.revision) {
+                // All of it first: the operation that creates a VM may come before the VM.
+                transaction.iter().for_each(|change| seen.follow(change));
+                let timed = transaction.iter().zip(&mut times);
+                told.extend(timed.filter_map(|(change, at_ms)| self.event(view, change, *at_ms, seen)));
+            }
+            // A client that resumes between two events of one transaction gets both, rather than neither.
+            for index in 1..told.len() {
+                if told[index - 1].revision == told[index].revision {
+                    told[index - 1].resume_from = told[index].revision.saturating_sub(1);
+                }
+            }
+            told
+        })
+    }
+
+    async fn tell(&self, events: Vec<api::Event>) -> Result<(), Gone> {
+        for event in events {
+            self.sender
+                .send_timeout(Ok(event), SEND_WITHIN)
+                .await
+                .map_err(|_| Gone)?;
+        }
+        Ok(())
+    }
+
+    fn event(&self, view: &ClusterView, change: &Change, at_ms: u64, seen: &SeenVms) -> Option<api::Event> {
+        let event = events::of(view, change.told()?)?;
+        let is_meant = seen.has(event.vm)
+            && self.vm.is_none_or(|vm| event.vm == Some(vm))
+            && self.host.is_none_or(|host| event.host == Some(host));
+        let is_shown = match &event.by {
+            Some(by) => self.sees_callers && (["", ALL_CALLERS, by].contains(&self.by.as_str())),
+            None => self.by.is_empty(),
+        };
+        (is_meant && is_shown).then(|| api::Event {
+            revision: change.revision,
+            resume_from: change.revision,
+            at_ms,
+            kind: event.kind.to_owned(),
+            vm_id: event.vm.map(|vm| vm.to_string()).unwrap_or_default(),
+            vm_name: name_of(view, change, event.vm),
+            host: event.host.map(|host| view.host_name(host)).unwrap_or_default(),
+            text: event.text,
+            operation: event.operation.map(|id| id.to_string()).unwrap_or_default(),
+            by: event.by.unwrap_or_default(),
+        })
+    }
+}
+
+/// The name of a VM. A deleted VM keeps its last name.
+fn name_of(view: &ClusterView, change: &Change, vm: Option<VmId>) -> String {
+    let Some(vm) = vm else {
+        return String::new();
+    };
+    match change.after.as_ref().or(change.before.as_ref()) {
+        Some(Entry::VmRecord(_, record)) => record.spec().name.to_string(),
+        Some(Entry::Operation(_, operation)) => operation
+            .task
+            .vm()
+            .map(|(_, name)| name.to_string())
+            .unwrap_or_default(),
+        _ => view
+            .vms
+            .get(&vm)
+            .and_then(|vm| vm.name())
+            .map(ToString::to_string)
+            .unwrap_or_default(),
+    }
+}
+
+/// When the change happened, if its value contains a time.
+fn at_ms(change: &Change) -> Option<u64> {
+    let written = match (&change.before, &change.after) {
+        (None, Some(Entry::VmRecord(_, record))) => record.created_at_ms(),
+        (_, Some(Entry::Operation(_, operation) | Entry::Job(_, operation))) => operation.updated_at_ms,
+        (_, Some(Entry::Decision(_, decision))) => decision.at_ms,
+        (_, Some(Entry::Audit(_, record))) => record.at_ms,
+        // With the same state, `since_ms` is older than this change: another field has changed.
+        (before, Some(Entry::Status(_, status))) if !is_same_state(before.as_ref(), status) => status.since_ms,
+        _ => 0,
+    };
+    (written > 0).then_some(written)
+}
+
+fn is_same_state(before: Option<&Entry>, after: &plasmavmc_types::VmStatus) -> bool {
+    matches!(before, Some(Entry::Status(_, before)) if before.state == after.state)
+}
+
+/// When each of these changes happened, in order. A change without a time of its own gets that of the change before it,
+/// which may belong to the same transaction: the store records no time.
+fn times_of_past(changes: &[Change]) -> Vec<u64> {
+    let first = changes.iter().find_map(at_ms).unwrap_or_else(wall_ms);
+    let mut latest_ms = first;
+    let times = changes.iter().map(|change| {
+        if let Some(at_ms) = at_ms(change) {
+            latest_ms = at_ms;
+        }
+        latest_ms
+    });
+    times.collect()
+}
+
+#[tonic::async_trait]
+impl EventService for Api {
+    type WatchEventsStream = BoxStream<'static, Outcome>;
+
+    async fn watch_events(
+        &self,
+        request: Request<WatchEventsRequest>,
+    ) -> Result<Response<Self::WatchEventsStream>, Status> {
+        let role = Caller::of(&request).role;
+        let backend = self.backend(&request)?.called_by(request.remote_addr());
+        let events = watch(backend, request.into_inner(), role).await?;
+        Ok(Response::new(ReceiverStream::new(events).boxed()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use plasmavmc_store::DecisionId;
+    use plasmavmc_types::{Decision, Placement};
+
+    use super::*;
+
+    fn change(revision: u64, after: Entry) -> Change {
+        Change {
+            revision,
+            key: after.key(),
+            before: None,
+            after: Some(after),
+            is_unreadable: false,
+        }
+    }
+
+    #[test]
+    fn what_tells_no_time_is_not_told_as_new() {
+        let vm = VmId::from_uuid(uuid::Uuid::from_u128(1));
+        let host = HostId::from_uuid(uuid::Uuid::from_u128(2));
+        let placed = |revision| change(revision, Entry::Placement(vm, Placement::first(host)));
+        let decided = |revision, at_ms| {
+            let decision = Decision {
+                at_ms,
+                kind: "place".to_owned(),
+                vm: Some(vm),
+                host: Some(host),
+                text: String::new(),
+                evidence: Vec::new(),
+            };
+            change(revision, Entry::Decision(DecisionId { at_ms, salt: 0 }, decision))
+        };
+        let changes = [placed(1), decided(2, 5_000), placed(2), decided(3, 7_000), placed(4)];
+        assert_eq!(times_of_past(&changes), [5_000, 5_000, 5_000, 7_000, 7_000]);
+    }
+}

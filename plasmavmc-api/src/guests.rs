@@ -1,0 +1,177 @@
+//! `plasmavmc.GuestService`: what happens inside of guests, through their agents. The server of the VM's host answers,
+//! and the others forward the call.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use plasmavmc_core::operations::plans;
+use plasmavmc_core::operations::plans::PatchOptions;
+use plasmavmc_proto::api;
+use plasmavmc_proto::api::guest_service_server::GuestService;
+use plasmavmc_proto::api::{
+    CheckGuestRequest, DescribeGuestRequest, ExecInGuestRequest, ExecInGuestResponse, GuestHealth, GuestInfo,
+    Operation, PatchGuestsRequest, ReadGuestFileRequest, ReadGuestFileResponse, RepairGuestRequest,
+    RepairGuestResponse, WriteGuestFileRequest, WriteGuestFileResponse, patch_guests_request,
+};
+use plasmavmc_store::peers::Server;
+use plasmavmc_types::{Checks, RebootPolicy};
+use tonic::{Code, Request, Response, Status, Streaming};
+
+use crate::console::{Owner, find_owner, first_of, no_connection, passed_on, sent};
+use crate::error::ApiError;
+use crate::workflow_call::{Answer, Call, select};
+use crate::{Api, Member};
+
+pub type Output<T> = BoxStream<'static, Result<T, Status>>;
+
+/// How long the server of the VM's host may take to begin its answer.
+const PEER_WITHIN: Duration = Duration::from_secs(60);
+/// The same for a repair, which may install plasmavmc-agent and take it back.
+const REPAIR_WITHIN: Duration = Duration::from_secs(280);
+/// For a whole file that is sent to another server. Both ends give up much sooner if nothing moves.
+const FILE_WITHIN: Duration = Duration::from_secs(4 * 3600);
+
+/// Calls the server of the VM's host, and returns its answer as it is, with its reason.
+pub(super) async fn forward<T, F>(
+    place: &Member,
+    owner: &Owner,
+    within: Duration,
+    call: impl FnOnce(Server) -> F,
+) -> Result<T, Status>
+where
+    F: Future<Output = Result<Response<T>, Status>> + Send,
+{
+    let unreachable = |why: &str| ApiError::HostUnreachable {
+        host: owner.name.clone(),
+        why: why.to_owned(),
+    };
+    place
+        .ask(owner.host, owner.client, within, call)
+        .await
+        .map_err(|status| {
+            // Only answers of a server have details. One of an older version does not know the call.
+            match status.details().is_empty() && status.code() != Code::Unimplemented {
+                true => Status::from(unreachable(status.message())),
+                false => {
+                    let details = Bytes::copy_from_slice(status.details());
+                    Status::with_details(status.code(), status.message(), details)
+                }
+            }
+        })
+}
+
+/// Answers a call on the host of the VM that the request names.
+macro_rules! on_its_host {
+    ($self:ident, $request:ident, $call:ident, $within:ident) => {{
+        let (place, backend) = ($self.place()?, $self.backend(&$request)?);
+        let mut request = $request.into_inner();
+        let owner = find_owner(&place, &backend, &request.id, no_connection).await?;
+        request.id = owner.vm.to_string();
+        let call = |mut server: Server| async move { server.$call(request).await };
+        let answer = forward(&place, &owner, $within, call).await?;
+        Ok(Response::new(answer))
+    }};
+}
+
+/// The same for an answer that is a stream.
+macro_rules! streamed_from_its_host {
+    ($self:ident, $request:ident, $call:ident) => {{
+        let (place, backend) = ($self.place()?, $self.backend(&$request)?);
+        let backend = backend.called_by($request.remote_addr());
+        let permit = backend.console_permit()?;
+        let mut request = $request.into_inner();
+        let owner = find_owner(&place, &backend, &request.id, no_connection).await?;
+        request.id = owner.vm.to_string();
+        let call = |mut server: Server| async move { server.$call(request).await };
+        let output = passed_on(&place, permit, forward(&place, &owner, PEER_WITHIN, call).await?);
+        Ok(Response::new(backend.while_seen(owner.vm, output)))
+    }};
+}
+
+#[tonic::async_trait]
+impl GuestService for Api {
+    async fn patch_guests(&self, request: Request<PatchGuestsRequest>) -> Result<Response<Operation>, Status> {
+        begin_patch(self, request).await
+    }
+
+    async fn check_guest(&self, request: Request<CheckGuestRequest>) -> Result<Response<GuestHealth>, Status> {
+        on_its_host!(self, request, check_guest, PEER_WITHIN)
+    }
+
+    async fn repair_guest(
+        &self,
+        request: Request<RepairGuestRequest>,
+    ) -> Result<Response<RepairGuestResponse>, Status> {
+        on_its_host!(self, request, repair_guest, REPAIR_WITHIN)
+    }
+
+    async fn describe_guest(&self, request: Request<DescribeGuestRequest>) -> Result<Response<GuestInfo>, Status> {
+        on_its_host!(self, request, describe_guest, PEER_WITHIN)
+    }
+
+    type ExecInGuestStream = Output<ExecInGuestResponse>;
+
+    async fn exec_in_guest(
+        &self,
+        request: Request<ExecInGuestRequest>,
+    ) -> Result<Response<Self::ExecInGuestStream>, Status> {
+        streamed_from_its_host!(self, request, exec_in_guest)
+    }
+
+    type ReadGuestFileStream = Output<ReadGuestFileResponse>;
+
+    async fn read_guest_file(
+        &self,
+        request: Request<ReadGuestFileRequest>,
+    ) -> Result<Response<Self::ReadGuestFileStream>, Status> {
+        streamed_from_its_host!(self, request, read_guest_file)
+    }
+
+    async fn write_guest_file(
+        &self,
+        request: Request<Streaming<WriteGuestFileRequest>>,
+    ) -> Result<Response<WriteGuestFileResponse>, Status> {
+        let (place, backend) = (self.place()?, self.backend(&request)?);
+        let backend = backend.called_by(request.remote_addr());
+        let _permit = backend.console_permit()?;
+        let mut input = request.into_inner();
+        let mut first = first_of(&mut input, |first| &first.id).await?;
+        let owner = find_owner(&place, &backend, &first.id, no_connection).await?;
+        first.id = owner.vm.to_string();
+        let input = backend.while_seen(owner.vm, input.boxed());
+        let input = sent(first, input);
+        let call = |mut server: Server| async move { server.write_guest_file(input).await };
+        Ok(Response::new(forward(&place, &owner, FILE_WITHIN, call).await?))
+    }
+}
+
+const MAX_PARALLEL: u32 = 32;
+
+async fn begin_patch(api: &Api, request: Request<api::PatchGuestsRequest>) -> Answer {
+    use patch_guests_request::Reboot;
+    let call = Call::new(api, "PatchGuests", request, |it| (&mut it.request_id, &mut it.wait))?;
+    let request = &call.request;
+    call.begin(|items, view, _| {
+        let mut checks = Checks::of("request");
+        checks.require_range("parallel", request.parallel, 0..=MAX_PARALLEL);
+        let options = checks.finish(PatchOptions {
+            is_dry_run: request.dry_run,
+            parallel: request.parallel as usize,
+            snapshot: request.snapshot,
+            reboot: match request.reboot() {
+                Reboot::IfNeeded => RebootPolicy::IfNeeded,
+                Reboot::Never => RebootPolicy::Never,
+                Reboot::Always => RebootPolicy::Always,
+            },
+            client_vm: call.backend.find_vm(view, &request.client_vm).ok(),
+        })?;
+        Ok(plans::patch(
+            items,
+            select(&call.backend, view, &request.vms, &request.labels)?,
+            options,
+        ))
+    })
+    .await
+}

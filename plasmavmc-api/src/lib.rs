@@ -1,0 +1,258 @@
+//! The public API. Any server answers any call: reads come from its cache behind a barrier, writes are transactions,
+//! which the store forwards to the leader.
+//!
+//! ```text
+//!   error       every refusal, and the one table to gRPC;  one_line: text from callers, made fit to print
+//!   backend     the store, its cache, limits, and the VMs that the caller sees;  caller: how long the caller waits
+//!   seen        which VMs a caller saw when, for streams
+//!   requests    a repeated request gets the same answer as the first
+//!   numbers     which vmid a new VM gets
+//!   show        what clients see of VMs, hosts and operations
+//!   history     what changed between two revisions, for streams that resume
+//!   vms, operations, hosts, networks, images, volumes, users, events, console, connect    the services, call by call
+//!   logins      passwords, and the logins of browsers;  alerts: where the cluster reports problems
+//!   snapshots, backups, transfer    begin operations on disks;  local: what only this host can answer
+//!   workflows   operations of several items: clones, several VMs in turn, patches, upgrades
+//!   upgrade     passes a package on to the host that is to install it
+//!   environments    objects that are declared together: the plan, and how it is carried out
+//!   authority   takes a new key of the cluster
+//!   guests       what happens inside of guests, through their agents
+//!   exposed     the ports of this host that lead to VMs;  telemetry: what guests report
+//! ```
+//! Must never: write without comparing the revision that the decision was based on, carry out a repeated request twice,
+//! or keep a caller waiting beyond its deadline.
+
+#![forbid(unsafe_code)]
+
+pub mod alerts;
+pub mod authority;
+pub mod backend;
+pub mod backups;
+pub mod caller;
+pub mod connect;
+pub mod console;
+pub mod environments;
+pub mod error;
+mod events;
+pub mod exposed;
+pub mod guests;
+mod history;
+pub mod hosts;
+pub mod images;
+mod local;
+mod logins;
+mod networks;
+mod numbers;
+pub mod one_line;
+pub mod operations;
+#[cfg(any(test, feature = "testing"))]
+pub mod played;
+pub mod requests;
+mod seen;
+pub mod shares;
+pub mod show;
+mod snapshots;
+pub mod telemetry;
+pub mod transfer;
+pub mod upgrade;
+mod users;
+pub mod vms;
+pub mod volumes;
+mod workflow_call;
+pub mod workflows;
+
+use plasmavmc_store::peers;
+use plasmavmc_store::peers::Server;
+use plasmavmc_types::Requester;
+use std::fmt;
+use std::net::SocketAddr;
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
+use tonic::{Response, Status};
+
+use chainfire::node::Node;
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_identity::{HostTls, Invitation, Keyring, Secret};
+use plasmavmc_types::{Address, HostId, HostRecord};
+use tokio::sync::watch;
+use tonic::Request;
+
+use plasmavmc_store::CommitLatency;
+
+pub use backend::Backend;
+pub use error::{ApiError, BrowserError, ClusterError, DOMAIN, TokenError};
+pub use local::LocalHost;
+pub use networks::free_private;
+
+/// This server as a member of a cluster.
+///
+/// Its parts are behind a trait object. Otherwise the compiler walks through all of their types to prove that they are
+/// `Sync`, for a second at each call of the API, and that was half of the time that it takes to check this crate.
+pub struct Member(Box<dyn Deref<Target = MemberParts> + Send + Sync>);
+
+impl From<MemberParts> for Member {
+    fn from(parts: MemberParts) -> Self {
+        Self(Box::new(Box::new(parts)))
+    }
+}
+
+impl Deref for Member {
+    type Target = MemberParts;
+
+    fn deref(&self) -> &MemberParts {
+        &self.0
+    }
+}
+
+impl fmt::Debug for Member {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.deref().fmt(f)
+    }
+}
+
+#[derive(Debug)]
+pub struct MemberParts {
+    pub backend: Backend,
+    pub node: Node,
+    /// The service Node of this host.
+    pub node_service: tonic::service::Routes,
+    pub local: Arc<dyn LocalHost>,
+    pub commits: Arc<CommitLatency>,
+    /// The keys of the cluster.
+    pub keys: Arc<Keyring>,
+    /// For connections from and to other servers.
+    pub tls: HostTls,
+}
+
+impl Member {
+    /// The fingerprint of the cluster's key. Not to be called while the cache is read: others take the two locks in the
+    /// opposite order.
+    pub fn authority(&self) -> String {
+        self.keys.lock().shown().to_string()
+    }
+
+    /// Calls the service Node of a host, which may be this one, for a client.
+    pub async fn ask<T, F>(
+        &self,
+        host: HostId,
+        client: Option<SocketAddr>,
+        within: Duration,
+        call: impl FnOnce(Server) -> F,
+    ) -> Result<T, Status>
+    where
+        F: Future<Output = Result<Response<T>, Status>> + Send,
+    {
+        if host == self.backend.host {
+            return peers::ask_locally(&self.node_service, client, within, call).await;
+        }
+        let address = self
+            .backend
+            .cache
+            .read(|view| Some(peers::members(view).find(|(id, ..)| *id == host)?.2.clone()));
+        let address = address.ok_or_else(|| Status::unavailable("it has no address in the cluster"))?;
+        peers::ask(&self.tls.connects, &address, within, call).await
+    }
+
+    /// Where clients reach the servers, first this one.
+    pub fn servers(&self) -> Vec<Address> {
+        self.backend.cache.read(|view| {
+            let mut records: Vec<&HostRecord> = view.host_records().collect();
+            records.sort_by_key(|record| record.id() != self.backend.host);
+            let addresses = records.into_iter().flat_map(HostRecord::addresses);
+            addresses.cloned().collect()
+        })
+    }
+
+    /// One line that leads to this cluster, with a secret of a host or a person.
+    pub fn invitation(&self, id: String, secret: Secret) -> Result<Invitation, ApiError> {
+        let servers = self.servers();
+        if servers.is_empty() {
+            return Err(ApiError::Starting);
+        }
+        Ok(Invitation {
+            id,
+            secret,
+            authority: self.keys.shown().fingerprint(),
+            servers,
+        })
+    }
+}
+
+/// Whether this server belongs to a cluster. After a restart, a member belongs to its cluster before it can answer for
+/// it, and must not report otherwise: clients then ask another server instead of giving up.
+#[derive(Debug, Clone)]
+pub enum Membership {
+    Outside,
+    Starting,
+    Inside(Arc<Member>),
+    Leaving,
+}
+
+impl Membership {
+    /// The member, if this server is one.
+    pub fn place(&self) -> Result<&Arc<Member>, ApiError> {
+        match self {
+            Membership::Inside(place) => Ok(place),
+            Membership::Outside => Err(ApiError::NotInACluster),
+            Membership::Starting => Err(ApiError::Starting),
+            Membership::Leaving => Err(ApiError::Stopping),
+        }
+    }
+}
+
+/// The membership, as a value to watch.
+pub type MembershipWatch = watch::Receiver<Membership>;
+
+pub fn member_of(membership: &MembershipWatch) -> Result<Arc<Member>, ApiError> {
+    membership.borrow().place().cloned()
+}
+
+/// The services of VMs, hosts, operations and events. Clones share everything.
+#[derive(Debug, Clone)]
+pub struct Api {
+    membership: MembershipWatch,
+    passwords: logins::Passwords,
+}
+
+impl Api {
+    pub fn new(membership: MembershipWatch) -> Self {
+        Self {
+            membership,
+            passwords: logins::Passwords::default(),
+        }
+    }
+
+    fn place(&self) -> Result<Arc<Member>, ApiError> {
+        member_of(&self.membership)
+    }
+
+    /// What this request works with. It finds only the VMs that the caller sees.
+    fn backend<T>(&self, request: &Request<T>) -> Result<Backend, ApiError> {
+        let backend = self.place()?.backend.clone();
+        let identity = request.extensions().get::<caller::Identity>();
+        let requester = identity.map(|identity| Requester {
+            name: identity.who.clone(),
+            role: identity.role,
+        });
+        Ok(backend.seen_by(caller::scope_of(request)).requested_by(requester))
+    }
+}
+
+/// Finds the host that a caller names, by id or name.
+pub fn find_host(view: &ClusterView, text: &str) -> Result<HostId, ApiError> {
+    if text.is_empty() {
+        return Err(ApiError::Field {
+            field: "id".to_owned(),
+            problem: "is empty: give the name or the id of a host".to_owned(),
+        });
+    }
+    let is_known = |id: &HostId| view.hosts.get(id).is_some_and(|host| host.record.is_some());
+    let by_id = text.parse::<HostId>().ok().filter(is_known);
+    by_id
+        .or_else(|| view.host_named(text))
+        .ok_or_else(|| ApiError::HostNotFound(text.to_owned()))
+}
+
+#[cfg(test)]
+mod tests;

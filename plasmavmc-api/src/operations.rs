@@ -1,0 +1,302 @@
+//! `plasmavmc.OperationService`.
+
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use plasmavmc_core::operations::cancel;
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_proto::api;
+use plasmavmc_proto::api::operation_service_server::OperationService;
+use plasmavmc_proto::api::{
+    CancelOperationRequest, GetOperationRequest, ListOperationsRequest, ListOperationsResponse,
+};
+use plasmavmc_store::clock::wall_ms;
+use plasmavmc_store::{failpoint, task};
+use plasmavmc_types::{Operation, OperationId, OperationState, Role, WorkflowKind};
+use tokio::sync::mpsc;
+use tokio::time::{timeout, timeout_at};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status};
+
+use crate::backend::Backend;
+use crate::caller::Caller;
+use crate::error::ApiError;
+use crate::{Api, show};
+
+const PAGE: u32 = 500;
+/// How many changes of one operation a slow client may lag behind.
+const QUEUE: usize = 16;
+/// How long a caller waits for the end of an operation that it cancelled.
+const ENDS_WITHIN: Duration = Duration::from_secs(3);
+
+fn parse(text: &str) -> Result<OperationId, ApiError> {
+    text.parse()
+        .map_err(|invalid: plasmavmc_types::Invalid| ApiError::Field {
+            field: "id".to_owned(),
+            problem: invalid.to_string(),
+        })
+}
+
+pub(super) async fn get(backend: &Backend, id: &str) -> Result<api::Operation, ApiError> {
+    let id = parse(id)?;
+    backend.catch_up().await?;
+    shown(backend, id)
+}
+
+pub(super) async fn list(
+    backend: &Backend,
+    request: ListOperationsRequest,
+) -> Result<ListOperationsResponse, ApiError> {
+    backend.catch_up().await?;
+    known(backend, &request)
+}
+
+/// The operations that this server knows of.
+pub fn known(backend: &Backend, request: &ListOperationsRequest) -> Result<ListOperationsResponse, ApiError> {
+    let size = match request.page_size {
+        0 => PAGE,
+        size => size.min(PAGE),
+    };
+    let before = match request.page_token.as_str() {
+        "" => None,
+        token => Some(parse_page_token(token)?),
+    };
+    backend.cache.read(|view| {
+        let vm = match request.vm.as_str() {
+            "" => None,
+            vm => Some(backend.find_vm(view, vm)?),
+        };
+        let is_wanted = |operation: &&Operation| {
+            (request.include_ended || !operation.is_ended())
+                && before.is_none_or(|before| position(operation) < before)
+                && (vm.is_none() || operation.vm() == vm)
+                && backend.scope.lists(view, operation)
+        };
+        let mut operations: Vec<&Operation> = view
+            .operations
+            .values()
+            .map(|stored| &stored.value)
+            .filter(is_wanted)
+            .collect();
+        operations.sort_by_key(|operation| std::cmp::Reverse(position(operation)));
+        let size = usize::try_from(size).unwrap_or(usize::MAX);
+        let next_page_token = match operations.len() > size {
+            true => operations
+                .get(size - 1)
+                .map(|last| format!("{}.{}", last.created_at_ms, last.id))
+                .unwrap_or_default(),
+            false => String::new(),
+        };
+        operations.truncate(size);
+        let operations = operations
+            .into_iter()
+            .map(|operation| for_caller(backend, view, operation));
+        Ok(ListOperationsResponse {
+            operations: operations.collect(),
+            next_page_token,
+        })
+    })
+}
+
+/// Pages are sorted by this, newest first.
+fn position(operation: &Operation) -> (u64, OperationId) {
+    (operation.created_at_ms, operation.id)
+}
+
+/// As in the audit log, only admins learn what others have asked for.
+fn for_caller(backend: &Backend, view: &ClusterView, operation: &Operation) -> api::Operation {
+    let requesters = operation.requester.as_ref().zip(backend.requester.as_ref());
+    let requesters = requesters.filter(|(by, caller)| caller.role == Role::Admin || by == caller);
+    api::Operation {
+        requested_by: requesters.map(|(by, _)| by.name.clone()).unwrap_or_default(),
+        ..show::operation(view, operation)
+    }
+}
+
+/// An operation as this server knows it now.
+pub fn shown(backend: &Backend, id: OperationId) -> Result<api::Operation, ApiError> {
+    find(backend, id).map(|(_, operation)| operation)
+}
+
+fn parse_page_token(token: &str) -> Result<(u64, OperationId), ApiError> {
+    let parsed = token
+        .split_once('.')
+        .and_then(|(at, id)| Some((at.parse().ok()?, id.parse().ok()?)));
+    parsed.ok_or_else(|| ApiError::Field {
+        field: "page_token".to_owned(),
+        problem: "is not one this server gave out: begin without one".to_owned(),
+    })
+}
+
+pub(super) async fn cancel(backend: &Backend, id: &str) -> Result<api::Operation, ApiError> {
+    let id = parse(id)?;
+    let cancels = backend.change(|view| {
+        let operation = view.operations.get(&id);
+        let operation = operation.filter(|operation| backend.scope.follows(view, &operation.value));
+        let operation = operation.ok_or_else(|| ApiError::OperationNotFound(id.to_string()))?;
+        if operation.value.is_ended() || operation.value.cancel_requested {
+            return Ok(None);
+        }
+        if operation.value.vm().is_none() && !backend.scope.lists(view, &operation.value) {
+            return Err(ApiError::NeedsFullView("cancel the operations of others"));
+        }
+        let is_upgrade = operation
+            .value
+            .workflow()
+            .is_some_and(|it| it.kind == WorkflowKind::Upgrade);
+        if is_upgrade && backend.requester.as_ref().is_some_and(|by| by.role < Role::Admin) {
+            return Err(ApiError::NeedsAdmin("cancel an upgrade".to_owned()));
+        }
+        let vm = operation.value.vm().and_then(|vm| view.vms.get(&vm));
+        Ok(Some(cancel::cancel(operation, vm, wall_ms())?))
+    });
+    failpoint::CANCEL.around(cancels).await?;
+    ended_soon(backend, id).await
+}
+
+/// The controller ends the operation at once, and reports what happened to the VM. Without a controller, the operation
+/// is returned as it is.
+async fn ended_soon(backend: &Backend, id: OperationId) -> Result<api::Operation, ApiError> {
+    let ended = backend.wait_for(|view| match newer(backend, view, id, 0) {
+        Some(Some((_, operation))) if operation.state() < api::operation::State::Done => None,
+        _ => Some(()),
+    });
+    // An operation that takes longer is returned as it is.
+    let _ = timeout(ENDS_WITHIN, ended).await;
+    shown(backend, id)
+}
+
+type Outcome = Result<api::Operation, Status>;
+
+pub(super) async fn watch(backend: Backend, id: &str) -> Result<mpsc::Receiver<Outcome>, ApiError> {
+    let id = parse(id)?;
+    let permit = backend.watch_permit()?;
+    backend.catch_up().await?;
+    let first = find(&backend, id)?;
+    let (sender, receiver) = mpsc::channel(QUEUE);
+    task::spawn(async move {
+        let _permit = permit;
+        tokio::select! {
+            () = sender.closed() => {}
+            () = follow(&backend, id, first, &sender) => {}
+        }
+    });
+    Ok(receiver)
+}
+
+fn find(backend: &Backend, id: OperationId) -> Result<(u64, api::Operation), ApiError> {
+    let found = backend.cache.read(|view| newer(backend, view, id, 0));
+    found
+        .unwrap_or(None)
+        .ok_or_else(|| ApiError::OperationNotFound(id.to_string()))
+}
+
+/// The operation if it changed after a revision; the inner `None` means that it is gone.
+fn newer(backend: &Backend, view: &ClusterView, id: OperationId, after: u64) -> Option<Option<(u64, api::Operation)>> {
+    match view
+        .operations
+        .get(&id)
+        .filter(|stored| backend.scope.follows(view, &stored.value))
+    {
+        None => Some(None),
+        Some(stored) => (stored.revision > after).then(|| {
+            let items = stored.value.workflow().into_iter().flat_map(|workflow| &workflow.items);
+            let operation = api::Operation {
+                items: items.map(show::item).collect(),
+                ..for_caller(backend, view, &stored.value)
+            };
+            Some((stored.revision, operation))
+        }),
+    }
+}
+
+async fn follow(backend: &Backend, id: OperationId, first: (u64, api::Operation), sender: &mpsc::Sender<Outcome>) {
+    let (mut revision, mut operation) = first;
+    loop {
+        let has_ended = operation.state() >= api::operation::State::Done;
+        if sender.send(Ok(operation)).await.is_err() || has_ended {
+            return;
+        }
+        let error = match backend.wait_for(|view| newer(backend, view, id, revision)).await {
+            Ok(Some(next)) => {
+                (revision, operation) = next;
+                continue;
+            }
+            Ok(None) => ApiError::OperationNotFound(id.to_string()),
+            Err(error) => error,
+        };
+        // A client that has disconnected needs no reason.
+        let _ = sender.send(Err(error.into())).await;
+        return;
+    }
+}
+
+#[tonic::async_trait]
+impl OperationService for Api {
+    async fn get_operation(&self, request: Request<GetOperationRequest>) -> Result<Response<api::Operation>, Status> {
+        Ok(Response::new(
+            get(&self.backend(&request)?, &request.get_ref().id).await?,
+        ))
+    }
+
+    async fn list_operations(
+        &self,
+        request: Request<ListOperationsRequest>,
+    ) -> Result<Response<ListOperationsResponse>, Status> {
+        Ok(Response::new(
+            list(&self.backend(&request)?, request.into_inner()).await?,
+        ))
+    }
+
+    async fn cancel_operation(
+        &self,
+        request: Request<CancelOperationRequest>,
+    ) -> Result<Response<api::Operation>, Status> {
+        Ok(Response::new(
+            cancel(&self.backend(&request)?, &request.get_ref().id).await?,
+        ))
+    }
+
+    type WatchOperationStream = BoxStream<'static, Outcome>;
+
+    async fn watch_operation(
+        &self,
+        request: Request<GetOperationRequest>,
+    ) -> Result<Response<Self::WatchOperationStream>, Status> {
+        let backend = self.backend(&request)?.called_by(request.remote_addr());
+        let changes = watch(backend, &request.get_ref().id).await?;
+        Ok(Response::new(ReceiverStream::new(changes).boxed()))
+    }
+}
+
+/// Waits for the end of an operation, until the caller's deadline.
+pub(super) async fn wait_for_end(backend: &Backend, id: OperationId, caller: Caller) -> Result<Operation, ApiError> {
+    let ended = backend.wait_for(|view| match view.operations.get(&id) {
+        None => Some(Err(ApiError::OperationNotFound(id.to_string()))),
+        Some(stored) if stored.value.is_ended() => Some(Ok(stored.value.clone())),
+        Some(_) => None,
+    });
+    match timeout_at(caller.deadline, ended).await {
+        Ok(ended) => ended?,
+        Err(_) => {
+            let step = backend
+                .cache
+                .read(|view| view.operations.get(&id).map(|stored| stored.value.step.clone()));
+            let step = step.filter(|step| !step.is_empty());
+            Err(ApiError::StillUnderWay {
+                operation: id,
+                step: step.unwrap_or_else(|| "not begun yet".to_owned()),
+            })
+        }
+    }
+}
+
+/// Waits until an operation succeeds. If it ends otherwise, the waiting call fails with that error.
+pub(super) async fn wait_for_done(backend: &Backend, id: OperationId, caller: Caller) -> Result<Operation, ApiError> {
+    let operation = wait_for_end(backend, id, caller).await?;
+    match operation.state {
+        OperationState::Failed(_) | OperationState::Cancelled => Err(ApiError::OperationEnded(Box::new(operation))),
+        _ => Ok(operation),
+    }
+}

@@ -1,0 +1,381 @@
+//! How clients see VMs, hosts, operations and decisions.
+
+use std::collections::BTreeMap;
+
+use plasmavmc_core::copies::{Known, told};
+use plasmavmc_core::liveness::FENCE;
+use plasmavmc_core::migration::cpu::common_model;
+use plasmavmc_core::view::{ClusterView, Heard, HostView, Stored, VmView};
+use plasmavmc_core::visible;
+use plasmavmc_core::visible::HostState;
+use plasmavmc_proto::api;
+use plasmavmc_store::clock::time_text;
+use plasmavmc_types::{
+    AgentHealth, Decision, GuestPatch, HostFacts, HostId, HostMode, HostName, Network, NicNetwork, Operation,
+    OperationState, OperationStep, PatchPhase, PoolName, PowerWanted, Task, VmId, VmRecord, VmState, VmStatus,
+    WorkAction, WorkItem,
+};
+
+/// A view, prepared for showing many of its VMs.
+pub struct Showing<'a> {
+    view: &'a ClusterView,
+    heard: &'a Heard,
+    /// The latest operation of each VM: the running one, else the last one.
+    operations: BTreeMap<VmId, &'a Operation>,
+}
+
+impl<'a> Showing<'a> {
+    pub fn new(view: &'a ClusterView, heard: &'a Heard) -> Self {
+        let mut operations: BTreeMap<VmId, &Operation> = BTreeMap::new();
+        for operation in view.operations.values().map(|stored| &stored.value) {
+            let rank = |operation: &Operation| (!operation.is_ended(), operation.created_at_ms, operation.id);
+            let Some((vm, _)) = operation.lifecycle() else { continue };
+            let latest = operations.entry(vm).or_insert(operation);
+            if rank(operation) > rank(latest) {
+                *latest = operation;
+            }
+        }
+        Self {
+            view,
+            heard,
+            operations,
+        }
+    }
+
+    /// The VM, if there is one.
+    pub fn vm(&self, id: VmId) -> Option<api::Vm> {
+        let record = self.view.vms.get(&id)?.record.as_ref()?;
+        Some(self.vm_as(&record.value))
+    }
+
+    /// The VM with this record, whatever has changed since: callers get back what they wrote.
+    pub fn vm_as(&self, record: &VmRecord) -> api::Vm {
+        let id = record.id();
+        let vm = self.view.vms.get(&id);
+        let shown = visible::vm(self.view, self.heard, id);
+        let placement = vm.and_then(|vm| vm.placement.as_ref()).map(|placement| placement.value);
+        let status = vm.and_then(VmView::current_status).map(|status| &status.value);
+        let operation = self.operations.get(&id).map(|operation| operation.id.to_string());
+        api::Vm {
+            state: vm_state(shown.state).into(),
+            host: shown.host_name,
+            reason: shown.reason,
+            incarnation: placement.map_or(0, |placement| placement.incarnation.get()),
+            agent: agent_word(shown.agent).to_owned(),
+            last_heard_ms: shown.last_heard_ms.unwrap_or(0),
+            operation: operation.unwrap_or_default(),
+            replication: self.replication(record),
+            ..with_status(with_record(record), status)
+        }
+    }
+
+    fn replication(&self, record: &VmRecord) -> Option<api::Replication> {
+        let Some(known) = Known::of(self.view, record.id()) else {
+            return record.spec().is_replicated().then(|| api::Replication {
+                in_sync: Vec::new(),
+                summary: "not protected: it gets its replica while it runs".to_owned(),
+            });
+        };
+        let there = known.copies.value.copies.keys().filter(|host| known.is_there(**host));
+        Some(api::Replication {
+            in_sync: there.map(|host| self.view.host_name(*host)).collect(),
+            summary: told(&known, time_text),
+        })
+    }
+}
+
+fn with_record(record: &VmRecord) -> api::Vm {
+    api::Vm {
+        id: record.id().to_string(),
+        name: record.spec().name.to_string(),
+        vmid: record.number().get(),
+        power_on: record.power() == PowerWanted::On,
+        spec: Some(record.spec().into()),
+        generation: record.generation().get(),
+        deleting: record.is_deleted(),
+        created_at_ms: record.created_at_ms(),
+        ..api::Vm::default()
+    }
+}
+
+fn with_status(vm: api::Vm, status: Option<&VmStatus>) -> api::Vm {
+    let Some(status) = status else {
+        return vm;
+    };
+    let conditions = status.conditions.iter().map(|condition| api::Condition {
+        name: condition.name.to_string(),
+        text: condition.text.clone(),
+    });
+    let errors = status.guest.cloud_init_errors.clone();
+    api::Vm {
+        guest_addresses: status.guest.addresses.iter().map(ToString::to_string).collect(),
+        cloud_init: errors.map(|errors| api::CloudInitResult { errors }),
+        ready_since_ms: status.ready_since_ms.unwrap_or(0),
+        leased: status.leased,
+        observed_generation: status.generation,
+        pid: status.process.map_or(0, |process| process.pid),
+        qemu_state: status
+            .qemu
+            .as_ref()
+            .map(|qemu| qemu.as_str().to_owned())
+            .unwrap_or_default(),
+        last_exit: status.last_exit.map(|exit| exit.to_string()).unwrap_or_default(),
+        conditions: conditions.collect(),
+        ..vm
+    }
+}
+
+const fn agent_word(agent: AgentHealth) -> &'static str {
+    match agent {
+        AgentHealth::NotAsked => "not_asked",
+        AgentHealth::Responding => "responding",
+        AgentHealth::NotResponding => "not_responding",
+        AgentHealth::NotInstalled => "not_installed",
+    }
+}
+
+pub const fn vm_state(state: VmState) -> api::vm::State {
+    match state {
+        VmState::Pending => api::vm::State::Pending,
+        VmState::Starting => api::vm::State::Starting,
+        VmState::Running => api::vm::State::Running,
+        VmState::Paused => api::vm::State::Paused,
+        VmState::Frozen => api::vm::State::Frozen,
+        VmState::Stopping => api::vm::State::Stopping,
+        VmState::Stopped => api::vm::State::Stopped,
+        VmState::Migrating => api::vm::State::Migrating,
+        VmState::Failed => api::vm::State::Failed,
+        VmState::Unknown => api::vm::State::Unknown,
+    }
+}
+
+fn progress_of(state: &OperationState) -> (api::operation::State, Option<api::OperationError>) {
+    match state {
+        OperationState::Pending => (api::operation::State::Pending, None),
+        OperationState::Running => (api::operation::State::Running, None),
+        OperationState::Done => (api::operation::State::Done, None),
+        OperationState::Cancelled => (api::operation::State::Cancelled, None),
+        OperationState::Failed(error) => {
+            let error = api::OperationError {
+                code: error.code,
+                reason: error.reason.clone(),
+                message: error.message.clone(),
+            };
+            (api::operation::State::Failed, Some(error))
+        }
+    }
+}
+
+/// A job, as the operation that clients follow.
+pub fn operation(view: &ClusterView, operation: &Operation) -> api::Operation {
+    let (state, error) = progress_of(&operation.state);
+    let parameters = match &operation.task {
+        Task::Lifecycle { kind, .. } if kind.is_forced() => vec![("force", "true".to_owned())],
+        Task::Lifecycle { .. } | Task::Workflow(_) => Vec::new(),
+        Task::PullImage { source, pool, .. } | Task::CreateImage { source, pool, .. } => {
+            vec![("source", source.clone()), ("pool", pool.to_string())]
+        }
+        Task::ApplyEnvironment { environment } => vec![("environment", environment.to_string())],
+        Task::Disks { work, .. } => work
+            .target()
+            .map(|target| ("target", target.to_string()))
+            .into_iter()
+            .collect(),
+        Task::Repository { target, .. } => vec![("target", target.to_string())],
+    };
+    let (vm_id, vm_name) = operation
+        .task
+        .vm()
+        .map(|(vm, name)| (vm.to_string(), name.to_string()))
+        .unwrap_or_default();
+    let parameters = parameters.into_iter().map(|(name, value)| (name.to_owned(), value));
+    api::Operation {
+        id: operation.id.to_string(),
+        kind: operation.task.word().to_owned(),
+        vm_id,
+        vm_name,
+        image: operation.task.image().map(ToString::to_string).unwrap_or_default(),
+        parameters: parameters.collect(),
+        progress: operation.lifecycle().is_none().then_some(api::Progress {
+            done_bytes: operation.progress.done_bytes,
+            total_bytes: operation.progress.total_bytes,
+        }),
+        state: state.into(),
+        step: operation.step.clone(),
+        error,
+        created_at_ms: operation.created_at_ms,
+        updated_at_ms: operation.updated_at_ms,
+        deadline_ms: operation.deadline_ms,
+        subject: operation
+            .workflow()
+            .map(|workflow| workflow.subject.clone())
+            .unwrap_or_default(),
+        steps: operation.steps.iter().map(step).collect(),
+        host: operation.host().map(|host| view.host_name(host)).unwrap_or_default(),
+        cancel_requested: operation.cancel_requested,
+        ..Default::default()
+    }
+}
+
+pub fn item(item: &WorkItem) -> api::OperationItem {
+    let (state, error) = progress_of(&item.state);
+    let patch = match &item.action {
+        WorkAction::Patch(GuestPatch { progress, .. }) if progress.phase == PatchPhase::Done => {
+            Some(api::PatchResult {
+                updates: progress.updates,
+                rebooted: progress.is_rebooted,
+                needs_reboot: progress.needs_reboot,
+            })
+        }
+        _ => None,
+    };
+    api::OperationItem {
+        subject: item.subject.clone(),
+        action: item.action.word().to_owned(),
+        state: state.into(),
+        result: item.result.clone(),
+        error,
+        vm_id: item.action.vm().map(|vm| vm.to_string()).unwrap_or_default(),
+        patch,
+    }
+}
+
+fn step(step: &OperationStep) -> api::OperationStep {
+    api::OperationStep {
+        at_ms: step.at_ms,
+        text: step.text.clone(),
+    }
+}
+
+pub fn decision(decision: &Stored<Decision>) -> api::Decision {
+    let revision = decision.revision;
+    let Decision {
+        at_ms,
+        kind,
+        text,
+        evidence,
+        ..
+    } = decision.value.clone();
+    api::Decision {
+        revision,
+        at_ms,
+        kind,
+        text,
+        evidence,
+    }
+}
+
+/// The host, if it belongs to the cluster.
+pub fn host(view: &ClusterView, heard: &Heard, id: HostId) -> Option<api::Host> {
+    let HostView {
+        record,
+        session,
+        heartbeat,
+    } = view.hosts.get(&id)?;
+    let record = &record.as_ref()?.value;
+    let shown = visible::host(view, heard, id);
+    let has_vms = heartbeat
+        .as_ref()
+        .is_some_and(|heartbeat| heartbeat.value.usage.vms > 0);
+    let state = match shown.state {
+        HostState::Alive => api::host::State::Alive,
+        HostState::Silent => api::host::State::Silent,
+        HostState::New => api::host::State::New,
+        HostState::Fenced => api::host::State::Fenced,
+        HostState::Witness => api::host::State::Witness,
+    };
+    let mode = match record.mode() {
+        _ if shown.departs => api::host::Mode::ShuttingDown,
+        HostMode::Active => api::host::Mode::Active,
+        HostMode::Draining => api::host::Mode::Draining,
+        HostMode::Maintenance if has_vms && shown.state == HostState::Alive => api::host::Mode::Draining,
+        HostMode::Maintenance => api::host::Mode::Maintenance,
+    };
+    let mut host = api::Host {
+        id: id.to_string(),
+        name: record.name().to_string(),
+        state: state.into(),
+        mode: mode.into(),
+        addresses: record.addresses().iter().map(ToString::to_string).collect(),
+        last_heard_ms: shown.last_heard_ms.unwrap_or(0),
+        epoch: session.as_ref().map_or(0, |session| session.value.epoch.get()),
+        ..api::Host::default()
+    };
+    if let Some(heartbeat) = heartbeat.as_ref().map(|heartbeat| &heartbeat.value) {
+        host.vcpus = heartbeat.capacity.vcpus;
+        host.memory_mb = heartbeat.capacity.memory_mb;
+        host.vms = heartbeat.usage.vms;
+        host.vcpus_used = heartbeat.usage.vcpus;
+        host.memory_used_mb = heartbeat.usage.memory_mb;
+        host.pools = heartbeat.facts.pools.iter().map(ToString::to_string).collect();
+        host.pool_places = heartbeat
+            .facts
+            .pools
+            .iter()
+            .map(|pool| pool_on(record.name(), &heartbeat.facts, pool))
+            .collect();
+        host.shared_pools = heartbeat.facts.shared_pools.iter().map(ToString::to_string).collect();
+        host.bridges = heartbeat.facts.bridges.iter().map(ToString::to_string).collect();
+        let is_here = |network: &&Stored<Network>| {
+            let plugged = NicNetwork::Named(network.value.name.clone());
+            view.has_network(record.name(), &heartbeat.facts, &plugged)
+        };
+        let networks = view.networks.values().filter(is_here);
+        host.networks = networks.map(|network| network.value.name.to_string()).collect();
+        host.accelerator = heartbeat.facts.accelerator.clone();
+        let model = heartbeat
+            .facts
+            .processor
+            .as_ref()
+            .and_then(|own| common_model(view, id, own));
+        host.cpu_model = model.map(ToString::to_string).unwrap_or_default();
+        host.version = heartbeat.facts.version.clone();
+        host.warnings = heartbeat.facts.warnings.clone();
+    }
+    Some(with_last_fence(view, id, host))
+}
+
+fn with_last_fence(view: &ClusterView, id: HostId, mut host: api::Host) -> api::Host {
+    let mut decisions = view.decisions.values().rev().map(|decision| &decision.value);
+    if let Some(fence) = decisions.find(|decision| decision.kind == FENCE && decision.host == Some(id)) {
+        host.fenced_at_ms = fence.at_ms;
+        host.fenced_because = fence.text.clone();
+    }
+    host
+}
+
+fn pool_on(host: &HostName, facts: &HostFacts, pool: &PoolName) -> api::Pool {
+    let place = facts.pool_places.get(pool);
+    api::Pool {
+        name: pool.to_string(),
+        host: host.to_string(),
+        shared: facts.shared_pools.contains(pool),
+        directory: place.map_or_else(String::new, |place| place.directory.display().to_string()),
+        free_mb: place.map_or(0, |place| place.free_mb),
+        size_mb: place.map_or(0, |place| place.size_mb),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use plasmavmc_store::samples;
+
+    use super::*;
+
+    #[test]
+    fn a_host_is_in_maintenance_once_no_vm_runs_there() {
+        let id = samples::host_id(2);
+        let mut view = ClusterView::default();
+        let record = samples::host_record().with_mode(HostMode::Maintenance);
+        *view.hosts.entry(id).or_default() = HostView {
+            record: Some(Stored::new(record.with_departure(None), 1)),
+            session: Some(Stored::new(samples::session(1), 2)),
+            heartbeat: Some(Stored::new(samples::heartbeat(1), 3)),
+        };
+        let mut heard = Heard::default();
+        let off = host(&view, &heard, id).unwrap();
+        assert_eq!((off.vms, off.mode()), (2, api::host::Mode::Maintenance));
+        heard.ago_ms.insert(id, 100);
+        assert_eq!(host(&view, &heard, id).unwrap().mode(), api::host::Mode::Draining);
+    }
+}

@@ -1,0 +1,72 @@
+//! What the guests report through plasmavmc-agent. Only the server of a VM's host knows it, and others ask that one.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use plasmavmc_proto::api::agent::Telemetry;
+use plasmavmc_proto::api::{GetVmTelemetryRequest, VmUsages};
+use plasmavmc_proto::node::ListUsageRequest;
+use plasmavmc_store::peers::{Server, hosts};
+use plasmavmc_types::HostId;
+use tonic::Code;
+
+use crate::Member;
+use crate::backend::Backend;
+use crate::console::find_owner;
+use crate::error::ApiError;
+
+/// The other server answers from its memory.
+const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
+
+/// The reports of a VM, wherever it runs.
+pub async fn anywhere(
+    place: &Member,
+    backend: &Backend,
+    request: &GetVmTelemetryRequest,
+) -> Result<Telemetry, ApiError> {
+    let vm = &request.id;
+    let owner = find_owner(place, backend, vm, no_telemetry).await?;
+    let unreachable = |why: &str| ApiError::HostUnreachable {
+        host: owner.name.clone(),
+        why: why.to_owned(),
+    };
+    let id = owner.vm.to_string();
+    let request = GetVmTelemetryRequest { id, ..*request };
+    let answer = place.ask(owner.host, owner.client, ANSWERS_WITHIN, |mut server| async move {
+        server.get_vm_telemetry(request).await
+    });
+    answer.await.map_err(|status| match status.code() {
+        Code::FailedPrecondition => silent(vm),
+        _ => unreachable(status.message()),
+    })
+}
+
+/// What the VMs use now, from all hosts that answer.
+pub async fn usages(place: &Member) -> VmUsages {
+    let hosts: Vec<HostId> = place
+        .backend
+        .cache
+        .read(|view| hosts(view).map(|(host, ..)| host).collect());
+    let call = |mut server: Server| async move { server.list_usage(ListUsageRequest {}).await };
+    let answers = join_all(
+        hosts
+            .into_iter()
+            .map(|host| place.ask(host, None, ANSWERS_WITHIN, call)),
+    )
+    .await;
+    VmUsages {
+        vms: answers.into_iter().flatten().flat_map(|usages| usages.vms).collect(),
+    }
+}
+
+pub fn silent(vm: &str) -> ApiError {
+    let why = format!("plasmavmc-agent does not run in it yet; repairing the guest of {vm} installs it");
+    no_telemetry(vm, &why)
+}
+
+fn no_telemetry(vm: &str, why: &str) -> ApiError {
+    ApiError::NoTelemetry {
+        vm: vm.to_owned(),
+        why: why.to_owned(),
+    }
+}

@@ -1,0 +1,318 @@
+//! Users who are limited to the VMs with one label.
+
+use std::collections::BTreeSet;
+
+use futures::future::join_all;
+use futures::{FutureExt, StreamExt, stream};
+use plasmavmc_core::scope::Scope;
+use plasmavmc_core::stored::{Amounts, Limits};
+use plasmavmc_proto::api::watch_vms_response::change::Change;
+use plasmavmc_store::{Entry, Transaction, User, samples};
+use plasmavmc_types::{Image, ImageName, LabelKey, LabelValue, Role, UserName};
+
+use super::updates::change;
+use super::*;
+use crate::vms::{clone, read, update, watch};
+use crate::{Backend, events, images, operations};
+
+/// What Bob's calls work with, who sees only VMs with the label `owner=bob`.
+pub async fn bob(cluster: &Played, most: Amounts) -> Backend {
+    let name = UserName::new("bob").unwrap();
+    let limits = Limits {
+        networks: Vec::new(),
+        key: LabelKey::new("owner").unwrap(),
+        value: LabelValue::new("bob").unwrap(),
+        most,
+    };
+    let user = User {
+        password_hash: None,
+        role: Role::Operator,
+        secret_sha256: [1; 32],
+        created_at_ms: 1,
+        expires_at_ms: 0,
+        only: Some(limits),
+    };
+    let scope = Scope::of(&name, &user);
+    cluster.write(Transaction::new().create(Entry::User(name, user))).await;
+    cluster.backend.clone().seen_by(scope)
+}
+
+async fn made_by(backend: &Backend, name: &str) -> Result<api::Vm, ApiError> {
+    let request = api::CreateVmRequest {
+        powered_off: true,
+        ..small(name)
+    };
+    create::create(backend, request, patient()).await
+}
+
+fn owned(owner: &str) -> api::VmSpec {
+    api::VmSpec {
+        labels: [("owner".to_owned(), owner.to_owned())].into(),
+        ..Default::default()
+    }
+}
+
+async fn change_as(backend: &Backend, vm: &str, path: &str, spec: api::VmSpec) -> Result<api::Vm, ApiError> {
+    let request = api::UpdateVmRequest {
+        id: vm.to_owned(),
+        spec: Some(spec),
+        update_mask: Some(prost_types::FieldMask {
+            paths: vec![path.to_owned()],
+        }),
+        ..Default::default()
+    };
+    update::update(backend, request, patient()).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn vms_of_others_do_not_exist_for_a_limited_user() {
+    let cluster = Played::of_hosts(1).await;
+    let bob = bob(&cluster, Amounts::default()).await;
+    let other = made(&cluster, "other").await;
+    let his = made_by(&bob, "his").await.unwrap();
+    assert_eq!(his.spec.unwrap().labels, owned("bob").labels);
+    let copy = bob
+        .cache
+        .read(|view| clone::request_for(view, his.id.parse().unwrap(), "copy", |_| None));
+    let copy = create::create(&bob, copy.unwrap(), patient()).await.unwrap();
+    assert_eq!(copy.spec.unwrap().labels, owned("bob").labels);
+
+    for id in [other.name, other.id, other.vmid.to_string()] {
+        let request = api::GetVmRequest { id, stale: false };
+        let found = read::get(&bob, request).await;
+        check(found, Code::NotFound, "VM_NOT_FOUND", "there is no VM");
+    }
+    let listed = read::list(&bob, Default::default()).await.unwrap().vms;
+    let names: BTreeSet<&str> = listed.iter().map(|vm| vm.name.as_str()).collect();
+    assert_eq!(names, BTreeSet::from(["copy", "his"]));
+
+    let everything = api::ListOperationsRequest {
+        include_ended: true,
+        ..Default::default()
+    };
+    let all = operations::list(&cluster.backend, everything.clone()).await.unwrap();
+    let his = operations::list(&bob, everything).await.unwrap().operations;
+    assert_eq!((all.operations.len(), his.len()), (3, 2));
+    for operation in all.operations {
+        let is_his = his.contains(&operation);
+        assert_eq!(
+            operations::get(&bob, &operation.id).await.is_ok(),
+            is_his,
+            "{operation:?}"
+        );
+        assert_eq!(operations::cancel(&bob, &operation.id).await.is_ok(), is_his);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_limited_user_keeps_the_label_and_does_not_hear_who_has_a_name() {
+    let cluster = Played::of_hosts(1).await;
+    let bob = bob(&cluster, Amounts::default()).await;
+    made(&cluster, "other").await;
+    let taken = made_by(&bob, "other").await;
+    check(taken, Code::AlreadyExists, "NAME_TAKEN", "is taken: choose another one");
+    made_by(&bob, "his").await.unwrap();
+    for spec in [api::VmSpec::default(), owned("alice")] {
+        check_fields(change_as(&bob, "his", "labels", spec).await, &["labels.owner"]);
+    }
+    let foreign = api::CreateVmRequest {
+        labels: owned("alice").labels,
+        ..small("hers")
+    };
+    let refused = create::create(&bob, foreign, patient()).await;
+    check_fields(refused, &["labels.owner"]);
+    let mut order = Order::new("his".to_owned(), OperationKind::Delete, false, 0);
+    order.keep_disks = true;
+    let refused = act(&bob, order, anonymous(), patient()).await;
+    check(refused, Code::PermissionDenied, "NEEDS_FULL_VIEW", "ask an admin");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_limited_user_does_not_see_the_copy_of_a_disk_while_a_vm_is_cloned() {
+    let cluster = Played::of_hosts(1).await;
+    let bob = bob(&cluster, Amounts::default()).await;
+    let image = samples::image();
+    let copy = Image {
+        name: ImageName::new("copy-1f").unwrap(),
+        ..image.clone()
+    };
+    let write = Transaction::new().create(image).create(copy);
+    cluster.write(write).await;
+    for (backend, expected) in [(&bob, 1), (&cluster.backend, 2)] {
+        assert_eq!(images::list(backend, false).await.unwrap().images.len(), expected);
+    }
+    let disk = api::Disk {
+        image: "debian".to_owned(),
+        ..Default::default()
+    };
+    let request = api::CreateVmRequest {
+        disks: vec![disk],
+        ..small("his")
+    };
+    let refused = create::create(&bob, request, patient()).await.unwrap_err().to_string();
+    assert!(
+        refused.contains("debian-12") && !refused.contains("copy-1f"),
+        "{refused}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_resumed_stream_of_a_limited_user_tells_only_of_vms_that_were_theirs() {
+    let (cluster, controller) = Played::led(1).await;
+    let bob = bob(&cluster, Amounts::default()).await;
+    made(&cluster, "alices").await;
+    for name in ["kept", "given", "gone"] {
+        made_by(&bob, name).await.unwrap();
+    }
+    let id = |name: &str| {
+        cluster
+            .cache
+            .read(|view| view.find(&name.parse().unwrap()).unwrap().to_string())
+    };
+    let expected = BTreeSet::from([id("given"), id("gone")]);
+    let from_revision = cluster.cache.read(|view| view.revision);
+    change(&cluster, "given", &["labels"], owned("alice")).await.unwrap();
+    for name in ["alices", "gone"] {
+        delete(&cluster, name, true, 0).await.unwrap();
+    }
+    let are_gone = |view: &plasmavmc_core::view::ClusterView| (view.vms.len() == 2).then_some(());
+    cluster.until("gone", are_gone).await;
+
+    let request = api::WatchVmsRequest {
+        from_revision,
+        id: String::new(),
+    };
+    let mut stream = watch::watch(bob.clone(), request).await.unwrap();
+    let mut removed = BTreeSet::new();
+    loop {
+        let message = stream.recv().await.unwrap().unwrap();
+        for change in message.changes {
+            match change.change.unwrap() {
+                Change::Vm(vm) => assert_eq!(vm.name, "kept"),
+                Change::Removed(id) => removed.extend([id]),
+            }
+        }
+        if message.is_current {
+            break;
+        }
+    }
+    assert_eq!(removed, expected);
+
+    let request = api::WatchEventsRequest {
+        from_revision,
+        ..Default::default()
+    };
+    let mut stream = events::watch(bob, request, Role::Operator).await.unwrap();
+    loop {
+        let event = tokio::time::timeout(PATIENCE, stream.recv()).await.unwrap();
+        let event = event.unwrap().unwrap();
+        assert!(!format!("{event:?}").contains("alices"), "{event:?}");
+        if event.kind == "vm.removed" {
+            assert_eq!(event.vm_name, "gone");
+            break;
+        }
+    }
+    drop(controller);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_console_of_a_limited_user_ends_when_somebody_else_gets_the_vm() {
+    let cluster = Played::of_hosts(1).await;
+    let bob = bob(&cluster, Amounts::default()).await;
+    let vm = made_by(&bob, "his").await.unwrap().id.parse().unwrap();
+    let mut console = bob.while_seen(vm, stream::pending::<()>().boxed());
+    assert!(console.next().now_or_never().is_none());
+    change(&cluster, "his", &["labels"], owned("alice")).await.unwrap();
+    let ended = tokio::time::timeout(PATIENCE, console.next()).await;
+    assert_eq!(ended.unwrap(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_at_the_same_time_do_not_exceed_a_quota_together() {
+    let cluster = Played::of_hosts(1).await;
+    let most = Amounts {
+        vms: 3,
+        memory_mb: 256,
+        disk_mb: 0,
+    };
+    let bob = bob(&cluster, most).await;
+    let names = ["a", "b", "c", "d", "e", "f", "g"];
+    let answers = join_all(names.map(|name| made_by(&bob, name))).await;
+    let (made, refused): (Vec<_>, Vec<_>) = answers.into_iter().partition(Result::is_ok);
+    assert_eq!((made.len(), refused.len()), (3, 4));
+    for refused in refused {
+        let remedy = "at most 3, 3 in use, 1 more asked for";
+        check(refused, Code::ResourceExhausted, "QUOTA_EXCEEDED", remedy);
+    }
+    let name = &made[0].as_ref().unwrap().name;
+    let grow = |memory_mb| {
+        let spec = api::VmSpec {
+            memory_mb,
+            ..Default::default()
+        };
+        change_as(&bob, name, "memory_mb", spec)
+    };
+    let remedy = "at most 256 MB, 192 MB in use, 65 MB more asked for";
+    check(grow(129).await, Code::ResourceExhausted, "QUOTA_EXCEEDED", remedy);
+    grow(128).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_limited_user_makes_no_rule_about_a_vm_of_somebody_else() {
+    let cluster = Played::of_hosts(1).await;
+    let bob = bob(&cluster, Amounts::default()).await;
+    let other = made(&cluster, "other").await;
+    made_by(&bob, "his").await.unwrap();
+    let affinity = Some(api::Affinity {
+        apart_from: vec![other.id],
+        ..Default::default()
+    });
+    let request = api::CreateVmRequest {
+        affinity: affinity.clone(),
+        ..small("blocker")
+    };
+    check_fields(
+        create::create(&bob, request, patient()).await,
+        &["affinity.apart_from[0]"],
+    );
+    let apart = api::VmSpec {
+        affinity,
+        ..Default::default()
+    };
+    let refused = change_as(&bob, "his", "affinity", apart.clone()).await;
+    check(
+        refused,
+        Code::InvalidArgument,
+        "INVALID_ARGUMENT",
+        "there is no such VM",
+    );
+    // The rule of an admin does not keep him from changing his VM.
+    change(&cluster, "his", &["affinity"], apart).await.unwrap();
+    change_as(&bob, "his", "labels", owned("bob")).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_limited_user_reads_images_and_no_other_files_of_a_pool() {
+    let cluster = Played::of_hosts(1).await;
+    cluster.write(Transaction::new().create(samples::image())).await;
+    let bob = bob(&cluster, Amounts::default()).await;
+    made_by(&bob, "his").await.unwrap();
+    let with_disk = |disk| {
+        let spec = api::VmSpec {
+            disks: vec![disk],
+            ..Default::default()
+        };
+        change_as(&bob, "his", "disks", spec)
+    };
+    let file = api::Disk {
+        read_only: true,
+        ..super::images::made_from("", 1)
+    };
+    check(
+        with_disk(file).await,
+        Code::PermissionDenied,
+        "NEEDS_FULL_VIEW",
+        "no image of the cluster",
+    );
+    with_disk(super::images::made_from("debian-12", 0)).await.unwrap();
+}

@@ -1,0 +1,93 @@
+//! Where streams begin, and how many are allowed.
+
+use plasmavmc_proto::api;
+use plasmavmc_types::Role;
+
+use super::*;
+use crate::vms::watch;
+use crate::{events, operations};
+
+#[tokio::test(start_paused = true)]
+async fn streams_begin_where_there_is_something() {
+    let cluster = Played::of_hosts(1).await;
+    made(&cluster, "web").await;
+    let now = cluster.cache.read(|view| view.revision);
+    let vms = |from_revision, id: &str| {
+        let id = id.to_owned();
+        watch::watch(cluster.backend.clone(), api::WatchVmsRequest { from_revision, id })
+    };
+    let events = |from_revision, vm: &str, host: &str| {
+        let (vm, host) = (vm.to_owned(), host.to_owned());
+        events::watch(
+            cluster.backend.clone(),
+            api::WatchEventsRequest {
+                from_revision,
+                vm,
+                host,
+                by: String::new(),
+            },
+            Role::Viewer,
+        )
+    };
+    let ahead = now + 1000;
+    check(
+        vms(ahead, "").await,
+        Code::OutOfRange,
+        "REVISION_AHEAD",
+        "this cluster gave out",
+    );
+    check(
+        events(ahead, "", "").await,
+        Code::OutOfRange,
+        "REVISION_AHEAD",
+        "this cluster gave out",
+    );
+    check(vms(0, "nobody").await, Code::NotFound, "VM_NOT_FOUND", "there is no VM");
+    check(
+        events(0, "nobody", "").await,
+        Code::NotFound,
+        "VM_NOT_FOUND",
+        "there is no VM",
+    );
+    check(
+        events(0, "", "nobody").await,
+        Code::NotFound,
+        "HOST_NOT_FOUND",
+        "there is no host",
+    );
+    check(
+        operations::watch(cluster.backend.clone(), NOBODY).await,
+        Code::NotFound,
+        "OPERATION_NOT_FOUND",
+        "a while",
+    );
+    cluster.store.compact(now).unwrap();
+    check(vms(1, "").await, Code::OutOfRange, "REVISION_COMPACTED", "begin again");
+    check(
+        events(1, "", "").await,
+        Code::OutOfRange,
+        "REVISION_COMPACTED",
+        "begin again",
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn streams_have_a_bound() {
+    let cluster = Played::of_hosts(1).await;
+    let attach = || watch::watch(cluster.backend.clone(), api::WatchVmsRequest::default());
+    let mut open = Vec::new();
+    while let Ok(stream) = attach().await {
+        open.push(stream);
+        assert!(open.len() <= 1000, "watches have a bound");
+    }
+    check(
+        attach().await,
+        Code::ResourceExhausted,
+        "TOO_MANY_WATCHES",
+        "close some",
+    );
+    open.clear();
+    while attach().await.is_err() {
+        tokio::task::yield_now().await;
+    }
+}

@@ -1,0 +1,182 @@
+//! `plasmavmc.UpgradeService`: passes each call on to the host that it is about.
+
+use std::collections::BTreeSet;
+use std::future::ready;
+use std::time::Duration;
+
+use chainfire::proto::cluster_server::Cluster as _;
+use futures::future::join_all;
+use futures::{Stream, StreamExt, stream};
+use plasmavmc_core::view::HostView;
+use plasmavmc_proto::api;
+use plasmavmc_proto::api::upgrade_service_server::UpgradeService;
+use plasmavmc_proto::api::{HostPackage, Operation, PackageRequest, SendPackageRequest, UpgradeClusterRequest};
+use plasmavmc_proto::node::ListeningRequest;
+use plasmavmc_store::peers;
+use plasmavmc_types::{HostId, HostUpgrade, UpgradeProgress, WorkAction, WorkflowKind};
+use tokio::time::timeout;
+use tonic::{Code, Request, Response, Status, Streaming};
+
+use crate::caller::OnlyRead;
+use crate::workflow_call::{Answer, Call};
+use crate::{Api, ApiError, Member, find_host};
+
+const ANSWERS_WITHIN: Duration = Duration::from_secs(20);
+/// For a whole package, and its checks.
+const SENT_WITHIN: Duration = Duration::from_secs(1800);
+
+/// The first message of a package, and all messages until the stream ends or breaks.
+pub async fn opened(
+    mut pieces: Streaming<SendPackageRequest>,
+) -> Result<(PackageRequest, impl Stream<Item = SendPackageRequest> + Send + use<>), ApiError> {
+    let first = timeout(ANSWERS_WITHIN, pieces.message())
+        .await
+        .unwrap_or(Ok(None))?
+        .unwrap_or_default();
+    let package = first.package.clone().ok_or_else(|| ApiError::Field {
+        field: "package".to_owned(),
+        problem: "is missing in the first message".to_owned(),
+    })?;
+    let rest = pieces.scan((), |(), piece| ready(piece.ok()));
+    Ok((package, stream::iter([first]).chain(rest)))
+}
+
+/// Calls the cluster port of a host, also if it is this one.
+pub async fn ask_host<F>(
+    place: &Member,
+    host: &str,
+    within: Duration,
+    call: impl FnOnce(peers::Server) -> F,
+) -> Result<Response<HostPackage>, Status>
+where
+    F: Future<Output = Result<Response<HostPackage>, Status>> + Send,
+{
+    // The upgrade restarts this server too, and for a moment after that its cache is empty.
+    place.backend.catch_up().await?;
+    let (host, address) = place.backend.cache.read(|view| {
+        let id = find_host(view, host)?;
+        let found = peers::members(view).find(|(member, ..)| *member == id);
+        let (_, name, address) = found.ok_or_else(|| ApiError::HostNotFound(host.to_owned()))?;
+        Ok::<_, ApiError>((name.to_string(), address.clone()))
+    })?;
+    let status = match peers::ask(&place.tls.connects, &address, within, call).await {
+        Ok(package) => return Ok(Response::new(HostPackage { host, ..package })),
+        Err(status) => status,
+    };
+    let (code, why) = match status.code() {
+        Code::Unimplemented => (
+            Code::FailedPrecondition,
+            "its version is too old for this: install the package there by hand",
+        ),
+        Code::FailedPrecondition => (Code::FailedPrecondition, status.message()),
+        _ => (Code::Unavailable, status.message()),
+    };
+    let message = format!("host {host}: {why}");
+    Err(ApiError::Elsewhere { code, message }.into())
+}
+
+#[tonic::async_trait]
+impl UpgradeService for Api {
+    async fn upgrade_cluster(&self, request: Request<UpgradeClusterRequest>) -> Result<Response<Operation>, Status> {
+        begin_upgrade(self, request).await
+    }
+
+    async fn send_package(
+        &self,
+        request: Request<Streaming<SendPackageRequest>>,
+    ) -> Result<Response<HostPackage>, Status> {
+        let (package, pieces) = opened(request.into_inner()).await?;
+        let call = |mut server: peers::Server| async move { server.send_package(pieces).await };
+        ask_host(&*self.place()?, &package.id, SENT_WITHIN, call).await
+    }
+
+    async fn install_package(&self, request: Request<PackageRequest>) -> Result<Response<HostPackage>, Status> {
+        let package = request.get_ref().clone();
+        let call = |mut server: peers::Server| async move { server.install_package(package).await };
+        ask_host(&*self.place()?, &request.get_ref().id, ANSWERS_WITHIN, call).await
+    }
+
+    async fn get_package(&self, request: Request<PackageRequest>) -> Result<Response<HostPackage>, Status> {
+        let package = request.get_ref().clone();
+        let call = |mut server: peers::Server| async move { server.get_package(package).await };
+        let mut answer = ask_host(&*self.place()?, &request.get_ref().id, ANSWERS_WITHIN, call).await?;
+        answer.extensions_mut().insert(OnlyRead);
+        Ok(answer)
+    }
+}
+
+const PING_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A host as a member of the store.
+pub struct Peer {
+    pub host: HostId,
+    pub is_online: bool,
+    pub is_leader: bool,
+    pub is_voter: bool,
+}
+
+pub async fn peers_of(member: &Member) -> Result<Vec<Peer>, ApiError> {
+    member.backend.catch_up().await?;
+    let request = tonic::Request::new(chainfire::proto::StatusRequest {});
+    let status = &chainfire::service::ClusterService::new(member.node.clone())
+        .status(request)
+        .await?
+        .into_inner();
+    let hosts: Vec<_> = member.backend.cache.read(|view| {
+        peers::members(view)
+            .map(|(host, _, address)| (host, address.clone()))
+            .collect()
+    });
+    let pings = hosts.into_iter().map(|(host, address)| async move {
+        let ping = |mut server: peers::Server| async move { server.listening(ListeningRequest {}).await };
+        let known = status.members.iter().find(|known| known.address == address.as_str());
+        Peer {
+            host,
+            is_online: peers::ask(&member.tls.connects, &address, PING_TIMEOUT, ping)
+                .await
+                .is_ok(),
+            is_leader: known.is_some_and(|known| known.id == status.leader_id),
+            is_voter: known.is_some_and(|known| known.voter),
+        }
+    });
+    Ok(join_all(pings).await)
+}
+
+async fn begin_upgrade(api: &Api, request: Request<api::UpgradeClusterRequest>) -> Answer {
+    let call = Call::new(api, "UpgradeCluster", request, |it| (&mut it.request_id, &mut it.wait))?;
+    let request = &call.request;
+    let peers = peers_of(&*api.place()?).await?;
+    call.begin(|mut items, view, _| {
+        let named: BTreeSet<HostId> = request
+            .hosts
+            .iter()
+            .map(|host| find_host(view, host))
+            .collect::<Result<_, _>>()?;
+        let mut hosts: Vec<_> = peers
+            .iter()
+            .filter(|peer| named.is_empty() || named.contains(&peer.host))
+            .collect();
+        // Witnesses first, because nothing runs there. The leader last, so that there is only one election.
+        hosts.sort_by_key(|peer| {
+            (
+                !view.hosts.get(&peer.host).is_some_and(HostView::is_witness),
+                peer.is_leader,
+                view.host_name(peer.host),
+            )
+        });
+        for peer in hosts {
+            items.then(
+                view.host_name(peer.host),
+                WorkAction::Upgrade(HostUpgrade {
+                    host: peer.host,
+                    sha256: request.sha256.clone(),
+                    drain: request.drain,
+                    force: request.force,
+                    progress: UpgradeProgress::default(),
+                }),
+            );
+        }
+        Ok(items.build(WorkflowKind::Upgrade, "the cluster", 1))
+    })
+    .await
+}

@@ -1,0 +1,187 @@
+//! Every action on an existing VM. The rules of the life cycle admit it on the stored state, and one transaction that
+//! compares this state begins it.
+
+use std::num::NonZeroU64;
+
+use plasmavmc_core::code::Code;
+use plasmavmc_core::lifecycle::{Rejection, admit, admit_delete};
+use plasmavmc_core::operations::plans;
+use plasmavmc_core::operations::workflow::Builder;
+use plasmavmc_core::placement::lacks_at_home;
+use plasmavmc_core::view::{ClusterView, Heard};
+use plasmavmc_core::{migration, plan, points, visible};
+use plasmavmc_proto::api;
+use plasmavmc_store::clock::wall_ms;
+use plasmavmc_store::{Transaction, failpoint, new_operation_id};
+use plasmavmc_types::{OperationId, OperationKind, Task, VmId, VmName, VmRecord};
+use uuid::Uuid;
+
+use crate::backend::Backend;
+use crate::caller::Caller;
+use crate::error::ApiError;
+use crate::operations::wait_for_done;
+use crate::requests::Asked;
+use crate::{find_host, operations};
+
+/// The longest timeout that a caller may give an operation.
+pub const LONGEST_S: u32 = 24 * 3600;
+
+/// An action, and the VM it is for.
+#[derive(Debug, Clone)]
+pub struct Order {
+    pub vm: String,
+    pub kind: OperationKind,
+    /// Delete the VM even if it runs.
+    pub force_delete: bool,
+    /// Keep the disks of a deleted VM where they are.
+    pub keep_disks: bool,
+    /// Where a migration goes; `None`: to the best host.
+    pub destination: Option<String>,
+    pub bandwidth_mb: Option<NonZeroU64>,
+    /// Migrate a VM that is off.
+    pub is_cold: bool,
+    /// The expected generation; 0: any.
+    pub generation: u64,
+    /// 0: the default.
+    pub timeout_s: u32,
+    pub waits: bool,
+    /// The job that stops the VM to replace its disks, or starts it again.
+    pub job: Option<OperationId>,
+}
+
+impl Order {
+    pub fn new(vm: String, kind: OperationKind, waits: bool, timeout_s: u32) -> Self {
+        Self {
+            vm,
+            kind,
+            force_delete: false,
+            keep_disks: false,
+            destination: None,
+            bandwidth_mb: None,
+            is_cold: false,
+            generation: 0,
+            timeout_s,
+            waits,
+            job: None,
+        }
+    }
+
+    fn migration(&self, view: &ClusterView, vm: VmId, operation: OperationId) -> Result<migration::Request, ApiError> {
+        let to = self.destination.as_ref().map(|host| find_host(view, host));
+        Ok(migration::Request {
+            vm,
+            to: to.transpose()?,
+            bandwidth_mb: self.bandwidth_mb,
+            operation,
+        })
+    }
+}
+
+pub async fn act(backend: &Backend, order: Order, asked: Asked, caller: Caller) -> Result<api::Operation, ApiError> {
+    if order.timeout_s > LONGEST_S {
+        return Err(ApiError::Field {
+            field: "timeout_s".to_owned(),
+            problem: format!("is {}, at most {LONGEST_S} is allowed", order.timeout_s),
+        });
+    }
+    if order.keep_disks && backend.scope.is_limited() {
+        return Err(ApiError::NeedsFullView("keep the disks of a VM that they delete"));
+    }
+    let id = begun(backend, &order, &asked).await?;
+    if order.waits {
+        wait_for_done(backend, id, caller).await?;
+    }
+    operations::shown(backend, id)
+}
+
+/// The operation, begun by this call or by an earlier one with the same request id.
+async fn begun(backend: &Backend, order: &Order, asked: &Asked) -> Result<OperationId, ApiError> {
+    let id = OperationId::from_uuid(Uuid::new_v4());
+    let store = backend.with_failpoint(failpoint::ORDER);
+    let begun = store.change(|view, heard| {
+        if let Some(first) = asked.operation(view, &backend.scope)? {
+            return Ok((None, first));
+        }
+        let vm = backend.find_vm(view, &order.vm)?;
+        let write = match decide(backend, view, heard, order, id) {
+            Err(ApiError::Rejected(rejection)) if order.is_cold && rejection.reason == "VM_RUNNING" => {
+                let to = order.migration(view, vm, id)?.to;
+                let workflow =
+                    plans::cold_migration(Builder::new(&mut new_operation_id), view, vm, to, order.timeout_s);
+                backend.admit(view, id, Task::Workflow(workflow), backend.host)?
+            }
+            decided => decided?.requested_by(backend.requester.as_ref()),
+        };
+        Ok((Some(asked.note(write, vm, Some(id))), id))
+    });
+    begun.await
+}
+
+/// Returns the transaction that begins an action, as the operation with this id.
+pub fn decide(
+    backend: &Backend,
+    view: &ClusterView,
+    heard: &Heard,
+    order: &Order,
+    operation: OperationId,
+) -> Result<Transaction, ApiError> {
+    let id = backend.find_vm(view, &order.vm)?;
+    let now_ms = wall_ms();
+    if order.is_cold {
+        let request = order.migration(view, id, operation)?;
+        return Ok(plan::move_cold(&backend.scope.told(view), heard, request, now_ms)?);
+    }
+    let not_found = || ApiError::VmNotFound(order.vm.clone());
+    let vm = view.vms.get(&id).ok_or_else(not_found)?;
+    let record = &vm.record.as_ref().ok_or_else(not_found)?.value;
+    let now = record.generation().get();
+    if order.generation != 0 && order.generation != now {
+        let asked = order.generation;
+        return Err(ApiError::StaleGeneration { asked, now });
+    }
+    let (open, shown) = (view.open_operations(id), visible::vm(view, heard, id));
+    let mut admission = match order.kind {
+        OperationKind::Delete => admit_delete(order.force_delete, vm, &open, &shown)?,
+        kind => admit(kind, vm, &open, &shown)?,
+    };
+    if matches!(order.kind, OperationKind::Restart { .. }) {
+        refuse_last_stop(view, id, &record.spec().name)?;
+    }
+    if order.keep_disks {
+        admission.record = admission.record.map(VmRecord::keeping_disks);
+    }
+    let mut migration = None;
+    if order.kind == OperationKind::Migrate {
+        let request = order.migration(view, id, operation)?;
+        let prepared = migration.insert(migration::prepare(&backend.scope.told(view), heard, request)?);
+        admission.step = migration::first_step(view, id, prepared);
+    }
+    let mut operation = admission.operation(operation, order.kind, id, record.spec().name.clone(), now_ms);
+    if order.timeout_s > 0 {
+        operation.deadline_ms = now_ms.saturating_add(u64::from(order.timeout_s) * 1000);
+    }
+    let mut write = admission.into_change(operation);
+    if let Some(migration) = migration {
+        write = migration::begin(write, id, migration);
+    }
+    Ok(points::note_order(view, id, (order.kind, order.job), write)?)
+}
+
+/// Refuses to restart a VM that could not start again. Only its host can check the files of its disks.
+fn refuse_last_stop(view: &ClusterView, vm: VmId, name: &VmName) -> Result<(), Rejection> {
+    let lacks = lacks_at_home(view, vm);
+    if lacks.is_empty() {
+        return Ok(());
+    }
+    let message = format!(
+        "VM {name} is not stopped, because it could not start again: its host {}. Correct that first",
+        lacks.join(", ")
+    );
+    Err(Rejection {
+        code: Code::FailedPrecondition,
+        reason: "VM_COULD_NOT_START",
+        message,
+        operation: None,
+        details: Vec::new(),
+    })
+}

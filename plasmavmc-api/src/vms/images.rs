@@ -1,0 +1,159 @@
+//! Completes what is made from an image of the cluster: disks, with their backing image and their size, and the discs
+//! in CD-ROM drives.
+
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_proto::api;
+use plasmavmc_proto::api::disk_location::Location;
+use plasmavmc_types::{Image, ImageName, VmDefaults};
+
+use crate::images::USUAL_POOL;
+
+/// The user of guests whose image names none.
+const USER: &str = "cloud";
+/// How many images an error lists.
+const MAX_LISTED: usize = 10;
+
+/// Completes a specification. Returns the fields that are wrong, with the reason.
+pub fn take_images(view: &ClusterView, spec: &mut api::VmSpec) -> Vec<(String, String)> {
+    let mut problems = take_isos(view, spec);
+    let mut user = None;
+    for (index, disk) in spec
+        .disks
+        .iter_mut()
+        .enumerate()
+        .filter(|(_, disk)| !disk.image.is_empty())
+    {
+        let field = format!("disks[{index}]");
+        let name = ImageName::new(disk.image.as_str()).ok();
+        let image = name.and_then(|name| view.images.get(&name)).map(|image| &image.value);
+        user = user.or_else(|| image?.user.as_ref().map(ToString::to_string));
+        // A disk that was made before stays what it is, whatever became of the image.
+        if !disk.backing.is_empty() {
+            continue;
+        }
+        match image
+            .ok_or_else(|| ("image", unknown(view, &disk.image, false)))
+            .and_then(|image| take(disk, image))
+        {
+            Ok(()) => {}
+            Err((part, problem)) => {
+                // A size that only the image knows is not a second mistake.
+                disk.size_mb = disk.size_mb.max(1);
+                problems.push((format!("{field}.{part}"), problem));
+            }
+        }
+    }
+    if let Some(cloud_init) = spec.cloud_init.as_mut().filter(|cloud_init| cloud_init.user.is_empty()) {
+        cloud_init.user = user.unwrap_or_else(|| USER.to_owned());
+    }
+    problems
+}
+
+/// Puts discs into the drives that name one. The file lies in the pool of the first disk, so that every host that can
+/// open this disk can open the disc, too.
+fn take_isos(view: &ClusterView, spec: &mut api::VmSpec) -> Vec<(String, String)> {
+    let place_of = |disk: &api::Disk| disk.location.as_ref()?.location.clone();
+    let pool = spec.disks.iter().filter_map(place_of).find_map(|place| match place {
+        Location::Volume(volume) => Some(volume.pool),
+        Location::Path(_) => None,
+    });
+    let pool = pool.unwrap_or_else(|| USUAL_POOL.to_owned());
+    let mut problems = Vec::new();
+    let drives = spec.cdroms.iter_mut().enumerate();
+    for (index, drive) in drives.filter(|(_, drive)| !drive.iso.is_empty() && drive.image.is_none()) {
+        let name = ImageName::new(drive.iso.as_str()).ok();
+        let image = name.and_then(|name| view.images.get(&name)).map(|image| &image.value);
+        let problem = match image {
+            Some(image) if image.iso => {
+                drive.image = Some(file_of(image, pool.clone()));
+                continue;
+            }
+            Some(image) => format!(
+                "names image '{0}', which is a disk and no ISO image: make a disk from it instead",
+                image.name
+            ),
+            None => unknown(view, &drive.iso, true),
+        };
+        problems.push((format!("cdroms[{index}].iso"), problem));
+    }
+    problems
+}
+
+pub fn file_of(image: &Image, pool: String) -> api::DiskLocation {
+    let file = api::Volume {
+        pool,
+        volume: image.digest.volume().to_string(),
+    };
+    api::DiskLocation {
+        location: Some(Location::Volume(file)),
+    }
+}
+
+fn take(disk: &mut api::Disk, image: &Image) -> Result<(), (&'static str, String)> {
+    if image.iso {
+        let problem = format!(
+            "names image '{0}', which is an ISO image and no disk: put it into a CD-ROM drive instead",
+            image.name
+        );
+        return Err(("image", problem));
+    }
+    let location = disk.location.as_ref().and_then(|location| location.location.clone());
+    let Some(Location::Volume(volume)) = location else {
+        let problem = "is no volume: a disk that is made from an image lies in a pool";
+        return Err(("location", problem.to_owned()));
+    };
+    if disk.read_only {
+        return Err((
+            "read_only",
+            "is set, but a disk that is made from an image is written".to_owned(),
+        ));
+    }
+    match disk.size_mb {
+        0 => disk.size_mb = image.size_mb.max(VmDefaults::default().disk_mb),
+        size_mb if size_mb < image.size_mb => {
+            let problem = format!(
+                "is {size_mb}, but image {} has {} MB: disks only grow",
+                image.name, image.size_mb
+            );
+            return Err(("size_mb", problem));
+        }
+        _ => {}
+    }
+    disk.backing = vec![api::BackingImage {
+        location: Some(file_of(image, volume.pool)),
+        format: api::DiskFormat::Qcow2.into(),
+    }];
+    Ok(())
+}
+
+fn unknown(view: &ClusterView, name: &str, is_iso: bool) -> String {
+    let images = view.images.values().filter(|image| image.value.iso == is_iso);
+    // Whoever knows the name of a copy can read a disk of somebody else.
+    let images = images.filter(|image| !image.value.name.is_copy());
+    let mut names = images.map(|image| image.value.name.as_str());
+    let known: Vec<&str> = names.by_ref().take(MAX_LISTED).collect();
+    let known = match (known.is_empty(), names.next()) {
+        (true, _) => "there is none yet".to_owned(),
+        (false, None) => format!("there are: {}", known.join(", ")),
+        (false, Some(_)) => format!("there are: {}, and more", known.join(", ")),
+    };
+    let (kind, verb) = match is_iso {
+        true => ("ISO image", "Import"),
+        false => ("image", "Pull"),
+    };
+    format!("names {kind} '{name}', which the cluster does not have; {known}. {verb} it first")
+}
+
+/// Gives a new VM with an image or an ISO the vCPUs and the memory that its request leaves open.
+pub fn apply_defaults(spec: &mut api::VmSpec) {
+    if spec.disks.iter().all(|disk| disk.image.is_empty()) && spec.cdroms.iter().all(|drive| drive.iso.is_empty()) {
+        return;
+    }
+    let defaults = VmDefaults::default();
+    if spec.vcpus == 0 {
+        spec.vcpus = defaults.vcpus;
+    }
+    if spec.memory_mb == 0 {
+        spec.memory_mb = defaults.memory_mb;
+    }
+}

@@ -1,0 +1,77 @@
+//! What a user who is limited to the VMs with one label may not do with them.
+
+use plasmavmc_core::operations::workflow::planned_vms;
+use plasmavmc_core::scope::Scope;
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_types::{Disk, DiskLocation, ImageDigest, VmId, VmName, VmSpec};
+
+use crate::error::ApiError;
+
+/// Gives a new VM the label of the user, unless the request has another value for it, which is refused later.
+pub fn label(scope: &Scope, request: &mut plasmavmc_proto::api::CreateVmRequest) {
+    if let Scope::Only { key, value, .. } = scope {
+        let label = request.labels.entry(key.to_string());
+        label.or_insert_with(|| value.to_string());
+    }
+}
+
+/// Refuses a VM that the user would not see, and what has no known owner: files in pools, and disks of deleted VMs.
+pub fn refuse_escape(scope: &Scope, wanted: &VmSpec, before: Option<&VmSpec>) -> Result<(), ApiError> {
+    let Scope::Only { key, value, .. } = scope else {
+        return Ok(());
+    };
+    if !scope.has(wanted) {
+        return Err(ApiError::Field {
+            field: format!("labels.{key}"),
+            problem: format!("must be {value}: you are limited to VMs with this label"),
+        });
+    }
+    let known = before.map(pool_files).unwrap_or_default();
+    if pool_files(wanted).iter().any(|file| !known.contains(file)) {
+        return Err(ApiError::NeedsFullView(
+            "give a VM a file of a pool that is no image of the cluster",
+        ));
+    }
+    let had = before.map_or(&[][..], |before| before.disks.as_slice());
+    let mut kept = wanted.disks.iter().filter(|disk| disk.kept_from.is_some());
+    let is_had = |disk: &Disk| {
+        let mut had = had.iter();
+        had.any(|had| (had.kept_from, &had.location) == (disk.kept_from, &disk.location))
+    };
+    match kept.all(is_had) {
+        true => Ok(()),
+        false => Err(ApiError::NeedsFullView("give a VM the disks of a deleted one")),
+    }
+}
+
+/// The files that a VM reads and that somebody has put into a pool by hand.
+fn pool_files(spec: &VmSpec) -> Vec<&DiskLocation> {
+    let read = spec
+        .disks
+        .iter()
+        .filter(|disk| disk.read_only)
+        .map(|disk| &disk.location);
+    let backing = spec
+        .disks
+        .iter()
+        .flat_map(|disk| &disk.backing)
+        .map(|image| &image.location);
+    let discs = spec.cdroms.iter().filter_map(|drive| drive.image.as_ref());
+    let is_by_hand = |file: &&DiskLocation| match file {
+        DiskLocation::Volume { volume, .. } => !volume.as_str().starts_with(ImageDigest::VOLUME_PREFIX),
+        DiskLocation::File { .. } => false,
+    };
+    read.chain(backing).chain(discs).filter(is_by_hand).collect()
+}
+
+/// Refuses a name that another VM has. Only those who see that VM are told to change or delete it.
+pub fn refuse_name(scope: &Scope, view: &ClusterView, vm: VmId, name: &VmName) -> Result<(), ApiError> {
+    match view.names.get(name).filter(|owner| owner.value != vm) {
+        None if planned_vms(view).any(|(other, planned, _)| other != vm && planned == name.as_str()) => {
+            Err(ApiError::NameHidden(name.to_string()))
+        }
+        None => Ok(()),
+        Some(owner) if scope.sees(view, owner.value) => Err(ApiError::NameTaken(name.to_string())),
+        Some(_) => Err(ApiError::NameHidden(name.to_string())),
+    }
+}

@@ -1,0 +1,361 @@
+//! `plasmavmc.VolumeService`. Volumes are files in the pools, so each host is asked for its own.
+//!
+//! Must never: delete a volume that a VM names.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::join_all;
+use plasmavmc_core::scope::Scope;
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::volumes::{Owner, owner_of};
+use plasmavmc_proto::api::volume_service_server::VolumeService;
+use plasmavmc_proto::api::{
+    DeleteVolumeRequest, DeleteVolumeResponse, ListVolumesRequest, ListVolumesResponse, PoolVolume,
+};
+use plasmavmc_store::peers::{ask, hosts};
+use plasmavmc_types::{Address, PoolName, ShortName, VmId, Volume};
+use tonic::{Code, Request, Response, Status};
+
+use crate::caller::scope_of;
+use crate::error::ApiError;
+use crate::{Api, Member, find_host};
+
+/// How long a host may take to look into its pools. It gives up on storage that hangs sooner.
+const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
+
+/// The server of a host.
+#[derive(Debug)]
+struct Peer {
+    host: String,
+    address: Address,
+}
+
+/// The hosts that may have volumes: this one, or all if none is named.
+fn peers(view: &ClusterView, host: &str) -> Result<Vec<Peer>, ApiError> {
+    let only = match host {
+        "" => None,
+        host => Some(find_host(view, host)?),
+    };
+    let meant = hosts(view).filter(|(id, ..)| only.is_none_or(|only| only == *id));
+    let peers = meant.map(|(_, host, address)| Peer {
+        host: host.to_string(),
+        address: address.clone(),
+    });
+    Ok(peers.collect())
+}
+
+async fn list(place: &Member, scope: &Scope, request: ListVolumesRequest) -> Result<ListVolumesResponse, ApiError> {
+    let backend = &place.backend;
+    backend.catch_up().await?;
+    if !request.pool.is_empty() {
+        let pool = PoolName::new(request.pool.as_str())?;
+        if !backend.cache.read(|view| is_pool(view, &pool)) {
+            return Err(ApiError::PoolNotFound(pool));
+        }
+    }
+    let peers = backend.cache.read(|view| peers(view, &request.host))?;
+    let answers = peers.iter().map(|peer| {
+        let request = request.clone();
+        ask(
+            &place.tls.connects,
+            &peer.address,
+            ANSWERS_WITHIN,
+            |mut server| async move { server.list_volumes(request).await },
+        )
+    });
+    let answers = join_all(answers).await;
+    // The records are read after the files: a file is created only after the record of its VM.
+    backend.catch_up().await?;
+    let mut listed = merged(peers.into_iter().zip(answers));
+    backend.cache.read(|view| {
+        let created_for = |volume: &PoolVolume| named(&volume.pool, &volume.name).map(|(_, vm)| vm);
+        let is_seen = |volume: &PoolVolume| created_for(volume).is_some_and(|vm| scope.sees(view, vm));
+        listed.volumes.retain(|volume| !scope.is_limited() || is_seen(volume));
+        listed.volumes.iter_mut().for_each(|volume| describe(view, volume));
+    });
+    Ok(listed)
+}
+
+fn is_pool(view: &ClusterView, pool: &PoolName) -> bool {
+    let mut heartbeats = view.hosts.values().filter_map(|host| host.heartbeat.as_ref());
+    heartbeats.any(|heartbeat| heartbeat.value.facts.pools.contains(pool))
+}
+
+/// Combines the answers of all hosts. Hosts that share a pool all report its volumes.
+fn merged(answers: impl Iterator<Item = (Peer, Result<ListVolumesResponse, Status>)>) -> ListVolumesResponse {
+    let mut volumes = BTreeMap::<(String, String), PoolVolume>::new();
+    let mut missing = Vec::new();
+    for (Peer { host, .. }, answer) in answers {
+        match answer {
+            Ok(here) => {
+                for volume in here.volumes {
+                    let id = (volume.pool.clone(), volume.name.clone());
+                    let disk = volume.disk.clone();
+                    let known = volumes.entry(id).or_insert(volume);
+                    known.hosts.push(host.clone());
+                    if !disk.is_empty() {
+                        known.disk = disk;
+                    }
+                }
+                missing.extend(here.missing.into_iter().map(|why| format!("host {host}: {why}")));
+            }
+            Err(status) => missing.push(format!("host {host}: {}", status.message())),
+        }
+    }
+    ListVolumesResponse {
+        volumes: volumes.into_values().collect(),
+        missing,
+    }
+}
+
+/// Adds what the store knows about a volume.
+fn describe(view: &ClusterView, volume: &mut PoolVolume) {
+    let open = std::mem::take(&mut volume.disk);
+    let Some((known, created_for)) = named(&volume.pool, &volume.name) else {
+        return;
+    };
+    match owner_of(view, &known, created_for) {
+        Owner::Disk { vm, disk } => (volume.vm, volume.disk) = (vm.to_string(), disk.to_string()),
+        Owner::UefiVars(vm) => (volume.vm, volume.disk) = (vm.to_string(), "UEFI variables".to_owned()),
+        // The guest may keep a disk until the next start.
+        Owner::Leaving(vm) | Owner::Removed(vm) => (volume.vm, volume.disk) = (vm.to_string(), open),
+        Owner::Kept(kept) => {
+            volume.vm = kept.vm_name.to_string();
+            volume.kept_at_ms = kept.at_ms;
+            volume.take_over.clone_from(&kept.options);
+        }
+        Owner::Unknown => {}
+    }
+}
+
+/// The volume with this file, and the VM that it was created for.
+pub fn named(pool: &str, file: &str) -> Option<(Volume, VmId)> {
+    Volume::of_file(&PoolName::new(pool).ok()?, file)
+}
+
+async fn delete(place: &Member, request: DeleteVolumeRequest) -> Result<(), ApiError> {
+    let backend = &place.backend;
+    backend.catch_up().await?;
+    let peers = backend.cache.read(|view| {
+        check_free(view, &request)?;
+        peers(view, "")
+    })?;
+    let answers = peers.iter().map(|peer| {
+        let request = request.clone();
+        ask(
+            &place.tls.connects,
+            &peer.address,
+            ANSWERS_WITHIN,
+            |mut server| async move { server.delete_volume(request).await },
+        )
+    });
+    let answers = join_all(answers).await;
+    outcome(&request, peers.into_iter().zip(answers))
+}
+
+/// A volume is deleted as soon as one host had it.
+fn outcome(
+    request: &DeleteVolumeRequest,
+    answers: impl Iterator<Item = (Peer, Result<DeleteVolumeResponse, Status>)>,
+) -> Result<(), ApiError> {
+    let (mut is_deleted, mut silent) = (false, Vec::new());
+    for (Peer { host, .. }, answer) in answers {
+        match answer {
+            Ok(DeleteVolumeResponse {}) => is_deleted = true,
+            Err(status) => match status.code() {
+                Code::NotFound => {}
+                Code::FailedPrecondition => return Err(status.into()),
+                _ => silent.push(format!("host {host}: {}", status.message())),
+            },
+        }
+    }
+    match is_deleted {
+        true => Ok(()),
+        false => Err(not_found(request, silent)),
+    }
+}
+
+pub fn not_found(request: &DeleteVolumeRequest, silent: Vec<String>) -> ApiError {
+    let DeleteVolumeRequest { pool, name } = request;
+    let volume = format!("{pool}/{name}");
+    ApiError::VolumeNotFound { volume, silent }
+}
+
+pub fn stays(volume: &Volume, code: Code, why: String) -> ApiError {
+    let volume = volume.clone();
+    ApiError::VolumeStays { volume, code, why }
+}
+
+/// Refuses to delete a volume that a VM has, and says which command removes it.
+pub fn check_free(view: &ClusterView, request: &DeleteVolumeRequest) -> Result<(), ApiError> {
+    let found = named(&request.pool, &request.name).or_else(|| disk_named(view, &request.pool, &request.name));
+    let (volume, created_for) = found.ok_or_else(|| not_found(request, Vec::new()))?;
+    let why = match owner_of(view, &volume, created_for) {
+        Owner::Disk { vm, disk } => {
+            format!("it is disk {disk} of VM {vm}. Remove the disk from the VM, or delete the VM")
+        }
+        Owner::UefiVars(vm) => {
+            format!("it holds the UEFI variables of VM {vm}, which needs them to boot. It is deleted with the VM")
+        }
+        Owner::Leaving(vm) => format!("VM {vm} is being deleted, and its host has not finished: wait for that"),
+        Owner::Removed(_) | Owner::Kept(_) | Owner::Unknown => return Ok(()),
+    };
+    Err(stays(&volume, Code::FailedPrecondition, why))
+}
+
+/// The disk of a VM with this volume. People leave out the id in the name of its file.
+fn disk_named(view: &ClusterView, pool: &str, volume: &str) -> Option<(Volume, VmId)> {
+    let volume = Volume {
+        pool: PoolName::new(pool).ok()?,
+        volume: ShortName::new(volume).ok()?,
+    };
+    let is_its = |vm: &VmId| matches!(owner_of(view, &volume, *vm), Owner::Disk { .. });
+    let vm = view.vms.keys().copied().find(is_its)?;
+    Some((volume, vm))
+}
+
+#[tonic::async_trait]
+impl VolumeService for Api {
+    async fn list_volumes(
+        &self,
+        request: Request<ListVolumesRequest>,
+    ) -> Result<Response<ListVolumesResponse>, Status> {
+        let scope = scope_of(&request);
+        Ok(Response::new(
+            list(&*self.place()?, &scope, request.into_inner()).await?,
+        ))
+    }
+
+    async fn delete_volume(
+        &self,
+        request: Request<DeleteVolumeRequest>,
+    ) -> Result<Response<DeleteVolumeResponse>, Status> {
+        delete(&*self.place()?, request.into_inner()).await?;
+        Ok(Response::new(DeleteVolumeResponse {}))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use plasmavmc_store::samples::{label, record, vm_id};
+    use plasmavmc_types::{Disk, DiskLocation};
+
+    use super::*;
+
+    fn answers<T>(given: Vec<(&str, Result<T, Status>)>) -> Vec<(Peer, Result<T, Status>)> {
+        let peer = |host: &str| Peer {
+            host: host.to_owned(),
+            address: "h1:50052".parse().unwrap(),
+        };
+        given.into_iter().map(|(host, answer)| (peer(host), answer)).collect()
+    }
+
+    #[test]
+    fn what_hosts_share_is_listed_once_and_a_host_that_is_silent_is_named() {
+        let here = |missing: &[&str]| {
+            let volume = PoolVolume {
+                pool: "nas".to_owned(),
+                name: "root.7".to_owned(),
+                ..PoolVolume::default()
+            };
+            Ok(ListVolumesResponse {
+                volumes: vec![volume],
+                missing: missing.iter().map(ToString::to_string).collect(),
+            })
+        };
+        let silent = Err(Status::unavailable("it is off"));
+        let listed =
+            merged(answers(vec![("h1", here(&[])), ("h2", here(&["a pool hangs"])), ("h3", silent)]).into_iter());
+        assert_eq!(listed.volumes.len(), 1);
+        assert_eq!(listed.volumes[0].hosts, ["h1", "h2"]);
+        assert_eq!(listed.missing, ["host h2: a pool hangs", "host h3: it is off"]);
+    }
+
+    #[test]
+    fn a_disk_that_the_guest_keeps_is_not_called_removed() {
+        let mut view = ClusterView::default();
+        view.put(record(1).into(), 1);
+        let here = |disk: &str| {
+            let volume = PoolVolume {
+                pool: "nas".to_owned(),
+                name: format!("data.{}", vm_id(1)),
+                disk: disk.to_owned(),
+                ..PoolVolume::default()
+            };
+            Ok(ListVolumesResponse {
+                volumes: vec![volume],
+                missing: Vec::new(),
+            })
+        };
+        for (on_second, expected) in [("disk1", "disk1"), ("", "")] {
+            let mut listed = merged(answers(vec![("h1", here("")), ("h2", here(on_second))]).into_iter());
+            describe(&view, &mut listed.volumes[0]);
+            let PoolVolume { vm, disk, .. } = &listed.volumes[0];
+            assert_eq!((vm.as_str(), disk.as_str()), ("vm-1", expected));
+        }
+    }
+
+    #[test]
+    fn a_volume_is_deleted_if_one_host_had_it() {
+        let check = |given: Vec<Result<DeleteVolumeResponse, Status>>, expected: Option<(Code, &str)>| {
+            let request = DeleteVolumeRequest {
+                pool: "nas".to_owned(),
+                name: "root.7".to_owned(),
+            };
+            let given = given.into_iter().map(|answer| ("h1", answer)).collect();
+            let found = outcome(&request, answers(given).into_iter()).map_err(Status::from);
+            match (found, expected) {
+                (Ok(()), None) => {}
+                (Err(status), Some((code, words))) => {
+                    assert_eq!(status.code(), code, "{status:?}");
+                    assert!(status.message().contains(words), "{status:?}");
+                }
+                (found, _) => panic!("{found:?}"),
+            }
+        };
+        let absent = || Err(Status::not_found("it is not here"));
+        let silent = || Err(Status::unavailable("it is off"));
+        let used = || Err(Status::failed_precondition("a QEMU has it open"));
+        check(vec![absent(), Ok(DeleteVolumeResponse {}), silent()], None);
+        check(vec![absent()], Some((Code::NotFound, "there is no volume nas/root.7")));
+        let unsure = (Code::FailedPrecondition, "others may have it (host h1: it is off)");
+        check(vec![absent(), silent()], Some(unsure));
+        check(vec![used()], Some((Code::FailedPrecondition, "a QEMU has it open")));
+    }
+
+    #[test]
+    fn a_disk_of_a_vm_is_not_deleted_and_the_refusal_says_how_it_can_be() {
+        let location = DiskLocation::Volume {
+            pool: PoolName::new("nas").unwrap(),
+            volume: label("root"),
+        };
+        let spec = record(1).spec().edit(|fields| {
+            fields.disks = vec![Disk::new(label("disk0"), location, 8)];
+        });
+        let mut view = ClusterView::default();
+        view.put(record(1).with_spec(spec.unwrap()).unwrap().into(), 1);
+        let check = |name: &str, expected: &str| {
+            let request = DeleteVolumeRequest {
+                pool: "nas".to_owned(),
+                name: name.to_owned(),
+            };
+            let found = check_free(&view, &request).map_err(|error| error.to_string());
+            let found = found.err().unwrap_or_default();
+            assert!(
+                found.contains(expected) && found.is_empty() == expected.is_empty(),
+                "{found}"
+            );
+        };
+        let remedy = "Remove the disk from the VM";
+        check(&format!("root.{}", vm_id(1)), remedy);
+        check("root", remedy);
+        check(&format!("data.{}", vm_id(1)), "");
+        check(
+            &format!("uefi-vars.{}", vm_id(1)),
+            "it holds the UEFI variables of VM vm-1",
+        );
+        check(&format!("root.{}", vm_id(2)), "");
+        check("data", "there is no volume nas/data");
+    }
+}

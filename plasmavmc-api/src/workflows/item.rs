@@ -1,0 +1,357 @@
+//! One item of a workflow.
+
+use std::time::Duration;
+
+use plasmavmc_core::code::Code;
+use plasmavmc_core::operations;
+use plasmavmc_core::operations::{cancel, workflow};
+use plasmavmc_core::view::{ClusterView, Heard};
+use plasmavmc_proto::api;
+use plasmavmc_store::clock::wall_ms;
+use plasmavmc_store::{Key, Running, Transaction, failpoint, task};
+use plasmavmc_types::{
+    HostId, ImageName, OperationError, OperationId, OperationKind, OperationState, Role, ShortName, VmId, WorkAction,
+    WorkItem,
+};
+use tokio::time::{Instant, sleep};
+
+use super::{guests, patch, upgrade};
+use crate::one_line::one_line;
+use crate::vms::act::Order;
+use crate::vms::create::Creation;
+use crate::vms::{act, clone, pull_first};
+use crate::{ApiError, Backend, Member, images};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How often an item is repeated after a transient error.
+const MAX_RETRIES: u32 = 60;
+
+pub async fn run(member: &Member, running: &Running, id: OperationId, is_cleanup: bool) {
+    let may_pass =
+        |error: &OperationError| workflow::is_transient(error) || is_cleanup && workflow::delays_cleanup(error);
+    edit(running, id, |item| item.state = OperationState::Running).await;
+    let mut retries = 0..MAX_RETRIES;
+    let outcome = loop {
+        let attempt = async { Item::load(member, running, id)?.execute().await };
+        match task::boxed(attempt).await.map_err(OperationError::from) {
+            Err(error) if may_pass(&error) && retries.next().is_some() => sleep(POLL_INTERVAL).await,
+            outcome => break outcome,
+        }
+        // Waits for a quorum, so that an outage does not use up the retries.
+        running.update(|_| ()).await;
+    };
+    edit(running, id, |item| workflow::end_item(item, &outcome)).await;
+}
+
+async fn edit(running: &Running, id: OperationId, edit: impl Fn(&mut WorkItem) + Sync) {
+    running
+        .update(|operation| workflow::item_mut(operation, id).into_iter().for_each(&edit))
+        .await;
+}
+
+pub fn failed(reason: &str, message: impl Into<String>) -> ApiError {
+    Code::FailedPrecondition.error(reason, message).into()
+}
+
+/// What a poll finds: its result, or what it still waits for.
+pub type Polled<T> = Result<Result<T, String>, ApiError>;
+
+pub struct Item<'a> {
+    pub member: &'a Member,
+    /// It sees what the requester sees.
+    pub backend: Backend,
+    pub record: WorkItem,
+    running: &'a Running,
+    role: Role,
+}
+
+impl<'a> Item<'a> {
+    fn load(member: &'a Member, running: &'a Running, id: OperationId) -> Result<Self, ApiError> {
+        member.backend.cache.read(|view| {
+            let operation = &running.stored(view)?.value;
+            let record = operation
+                .workflow()
+                .and_then(|workflow| workflow.items.iter().find(|item| item.id == id))
+                .ok_or_else(operations::interrupted)?
+                .clone();
+            // A VM must not stay off because its user was removed.
+            let (role, scope) = workflow::rights(
+                view,
+                operation.requester.as_ref().filter(|_| !record.is_cleanup),
+                wall_ms(),
+            )?;
+            let backend = member
+                .backend
+                .clone()
+                .seen_by(scope)
+                .requested_by(operation.requester.clone());
+            Ok(Self {
+                member,
+                backend,
+                record,
+                running,
+                role,
+            })
+        })
+    }
+
+    async fn execute(&self) -> Result<String, ApiError> {
+        let id = self.record.id;
+        let is_overruled = |vm| {
+            self.backend.cache.read(|view| {
+                self.running
+                    .stored(view)
+                    .is_ok_and(|it| workflow::is_stopped_by_others(view, &it.value, vm))
+            })
+        };
+        match &self.record.action {
+            WorkAction::Lifecycle { vm, .. } if self.record.is_cleanup && is_overruled(*vm) => {
+                Ok("skipped: somebody else has stopped it".to_owned())
+            }
+            WorkAction::Lifecycle { vm, kind, timeout_s } => {
+                self.order(id, Order::new(vm.to_string(), *kind, false, *timeout_s))
+                    .await
+            }
+            WorkAction::Migrate { vm, to, is_cold } => self.migrate(id, *vm, *to, *is_cold).await,
+            WorkAction::PullImage { image, pool } => {
+                let request = api::PullImageRequest {
+                    name: image.to_string(),
+                    pool: pool.to_string(),
+                    ..Default::default()
+                };
+                self.ensure_image(image, images::pull(self.member, &self.backend, request))
+                    .await?;
+                Ok("pulled".to_owned())
+            }
+            WorkAction::CopyDisk { vm, generation, disk } => {
+                let image = ImageName::of_copy(id);
+                let request = api::CreateImageRequest {
+                    name: image.to_string(),
+                    vm: vm.to_string(),
+                    disk: disk.to_string(),
+                    replace: false,
+                    generation: *generation,
+                };
+                self.ensure_image(&image, images::create::anywhere(self.member, &self.backend, request))
+                    .await?;
+                Ok(format!("copied disk {disk}"))
+            }
+            WorkAction::CreateVm { vm, request } => self.create(*vm, |_| pull_first::stored_request(request)).await,
+            WorkAction::CloneVm {
+                vm,
+                source,
+                powered_off,
+            } => {
+                self.create(*vm, |view| self.clone_request(view, *source, *powered_off))
+                    .await
+            }
+            WorkAction::Await { operation } => self.await_child(*operation).await,
+            WorkAction::Probe { vm, probe, timeout_s } => {
+                self.interruptible(guests::probe(self, *vm, probe, *timeout_s)).await
+            }
+            WorkAction::Patch(guest) => self.interruptible(patch::run(self, guest.clone())).await,
+            WorkAction::Upgrade(host) => self.interruptible(upgrade::run(self, host.clone())).await,
+        }
+    }
+
+    /// Shows what the item is doing.
+    pub fn report(&self, text: &str) {
+        let is_alone = self.backend.cache.read(|view| {
+            self.running
+                .stored(view)
+                .is_ok_and(|it| it.value.task.subject() == self.record.subject)
+        });
+        let step = if is_alone {
+            text.to_owned()
+        } else {
+            format!("{}: {text}", self.record.subject)
+        };
+        self.running.reporter.step(one_line(&step, 512), 0);
+    }
+
+    /// Stores how far the action is. After a crash it continues from there.
+    pub async fn checkpoint(&self, action: WorkAction) -> Result<(), ApiError> {
+        edit(self.running, self.record.id, |item| item.action = action.clone()).await;
+        self.backend.cache.read(|view| self.guard(view)).map(drop)
+    }
+
+    /// Fails if the item may not go on. Otherwise returns the comparison that its commits include.
+    fn guard(&self, view: &ClusterView) -> Result<Transaction, ApiError> {
+        if self.record.is_cleanup {
+            let stored = self.running.stored(view)?;
+            return Ok(Transaction::new().expect(Key::of_operation(&stored.value), stored.revision));
+        }
+        workflow::rights(view, self.backend.requester.as_ref(), wall_ms())?;
+        Ok(operations::guard(view, self.running.id, self.backend.host, wall_ms())?)
+    }
+
+    /// Drops the work as soon as the item may not go on.
+    async fn interruptible<T>(&self, work: impl Future<Output = Result<T, ApiError>> + Send) -> Result<T, ApiError> {
+        tokio::select! {
+            biased;
+            error = self.backend.wait_for(|view| self.guard(view).err()) => Err(error?),
+            outcome = task::boxed(work) => outcome,
+        }
+    }
+
+    /// Begins another operation with this id, unless an earlier attempt has.
+    pub async fn begin_child(
+        &self,
+        id: OperationId,
+        mut decide: impl FnMut(&ClusterView, &Heard) -> Result<Transaction, ApiError> + Send,
+    ) -> Result<(), ApiError> {
+        let store = self.backend.with_failpoint(failpoint::ENGINE);
+        let begun = store.change(|view, heard| {
+            if view.operations.contains_key(&id) {
+                return Ok((None, ()));
+            }
+            let guard = self.guard(view)?;
+            Ok((
+                Some(
+                    decide(view, heard)?
+                        .and(guard)
+                        .requested_by(self.backend.requester.as_ref()),
+                ),
+                (),
+            ))
+        });
+        begun.await
+    }
+
+    /// Shows the steps of another operation until it ends, which it does by its deadline.
+    async fn follow(&self, id: OperationId) -> Result<String, ApiError> {
+        let mut revision = 0;
+        loop {
+            let changed = self.backend.wait_for(|view| match view.operations.get(&id) {
+                Some(stored) if stored.revision == revision => None,
+                stored => Some(stored.cloned()),
+            });
+            let stored = changed
+                .await?
+                .ok_or_else(|| ApiError::OperationNotFound(id.to_string()))?;
+            revision = stored.revision;
+            if let Some(outcome) = operations::outcome(&stored.value) {
+                return Ok(outcome?);
+            }
+            if !stored.value.step.is_empty() {
+                self.report(&stored.value.step);
+                self.running.reporter.set_progress(stored.value.progress);
+            }
+        }
+    }
+
+    /// Waits for an operation that this workflow has begun, and passes a cancellation on to it.
+    pub async fn await_child(&self, id: OperationId) -> Result<String, ApiError> {
+        if self.interruptible(self.follow(id)).await.is_err() {
+            let cancellation = |view: &ClusterView| {
+                let child = view.operations.get(&id).filter(|child| !child.value.is_ended())?;
+                // If another host has taken the workflow over, it still needs the child.
+                self.running.stored(view).ok().and(self.guard(view).err())?;
+                cancel::cancel(child, view.vms.get(&child.value.vm()?), wall_ms()).ok()
+            };
+            self.backend.change(|view| Ok(cancellation(view))).await?;
+        }
+        self.follow(id).await
+    }
+
+    pub async fn order(&self, id: OperationId, order: Order) -> Result<String, ApiError> {
+        self.begin_child(id, |view, heard| act::decide(&self.backend, view, heard, &order, id))
+            .await?;
+        self.await_child(id).await
+    }
+
+    pub async fn migrate(
+        &self,
+        id: OperationId,
+        vm: VmId,
+        to: Option<HostId>,
+        is_cold: bool,
+    ) -> Result<String, ApiError> {
+        self.order(
+            id,
+            Order {
+                destination: to.map(|host| host.to_string()),
+                is_cold,
+                ..Order::new(vm.to_string(), OperationKind::Migrate, false, 0)
+            },
+        )
+        .await
+    }
+
+    /// A pull is not cancelled with the workflow, because others may have joined it.
+    async fn ensure_image(
+        &self,
+        image: &ImageName,
+        begin: impl Future<Output = Result<api::Operation, ApiError>> + Send,
+    ) -> Result<(), ApiError> {
+        self.backend.catch_up().await?;
+        if self.backend.cache.read(|view| view.images.contains_key(image)) {
+            return Ok(());
+        }
+        let ready = async {
+            let operation = begin.await?.id.parse()?;
+            // Another server may have stored it.
+            self.backend.catch_up().await?;
+            self.follow(operation).await.map(drop)
+        };
+        self.interruptible(ready).await
+    }
+
+    async fn create(
+        &self,
+        vm: VmId,
+        request: impl Fn(&ClusterView) -> Result<api::CreateVmRequest, ApiError> + Sync,
+    ) -> Result<String, ApiError> {
+        let mut creation = Creation::new(&self.backend, self.role, vm, self.record.id);
+        self.begin_child(self.record.id, |view, _| creation.decide(view, &request(view)?))
+            .await?;
+        Ok("created".to_owned())
+    }
+
+    fn clone_request(
+        &self,
+        view: &ClusterView,
+        source: VmId,
+        powered_off: bool,
+    ) -> Result<api::CreateVmRequest, ApiError> {
+        let workflow = self.running.stored(view)?.value.workflow();
+        let copy_of = |name: &ShortName| {
+            let copy = workflow?
+                .items
+                .iter()
+                .find(|item| matches!(&item.action, WorkAction::CopyDisk { disk, .. } if disk == name))?;
+            Some(&view.images.get(&ImageName::of_copy(copy.id))?.value)
+        };
+        Ok(api::CreateVmRequest {
+            powered_off,
+            ..clone::request_for(view, source, &self.record.subject, copy_of)?
+        })
+    }
+
+    /// Repeats a check of something that the store does not show, and reports what it waits for.
+    pub async fn poll<T, F: Future<Output = Polled<T>> + Send>(
+        &self,
+        timeout: Duration,
+        check: impl Fn() -> F,
+    ) -> Result<T, ApiError> {
+        let deadline = Instant::now() + timeout;
+        let mut reported = String::new();
+        loop {
+            let obstacle = match task::boxed(check()).await? {
+                Ok(found) => return Ok(found),
+                Err(obstacle) => obstacle,
+            };
+            if Instant::now() >= deadline {
+                return Err(failed(
+                    "NOT_READY",
+                    format!("after {} s: {obstacle}", timeout.as_secs()),
+                ));
+            }
+            if obstacle != reported {
+                self.report(&obstacle);
+                reported = obstacle;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}

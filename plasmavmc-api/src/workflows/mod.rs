@@ -1,0 +1,48 @@
+//! Carries out workflows. [`plasmavmc_core::operations::workflow`] says which items run; each of them makes the checks
+//! of the call that it stands for, with the rights of the requester.
+//!
+//! Must never: do anything twice when an item is repeated after a crash.
+
+mod guests;
+mod item;
+mod patch;
+mod upgrade;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use plasmavmc_core::operations::workflow::Next;
+use plasmavmc_core::operations::{Outcome, interrupted, workflow};
+use plasmavmc_store::Running;
+use plasmavmc_store::clock::wall_ms;
+
+use crate::Member;
+
+pub async fn run(member: Arc<Member>, running: Running) {
+    // Each item handles a cancellation itself, and cleanups follow it.
+    running.finish_anyway();
+    // The record of the operation has the outcome.
+    let _ = running.run(drive(&member, &running)).await;
+}
+
+async fn drive(member: &Member, running: &Running) -> Outcome {
+    let mut begun = BTreeSet::new();
+    let mut active = FuturesUnordered::new();
+    loop {
+        let next = member.backend.cache.read(|view| {
+            running
+                .stored(view)
+                .map(|stored| workflow::next(&stored.value, wall_ms()))
+        });
+        match next? {
+            Next::End(outcome) => return outcome,
+            Next::Run(items) => {
+                let new = items.into_iter().filter(|item| begun.insert(item.id));
+                active.extend(new.map(|item| item::run(member, running, item.id, item.is_cleanup)));
+            }
+        }
+        active.next().await.ok_or_else(interrupted)?;
+    }
+}

@@ -1,0 +1,277 @@
+//! Runs the scripts that update a guest. [`plasmavmc_core::operations::patch`] decides by their output. The package
+//! manager runs as a unit in the guest, so it survives this server and the guest agent.
+
+use std::time::Duration;
+
+use plasmavmc_core::operations::patch::{Inspection, Work};
+use plasmavmc_core::operations::workflow::is_transient;
+use plasmavmc_core::operations::{interrupted, patch};
+use plasmavmc_core::points;
+use plasmavmc_proto::api::{GuestHealth, GuestPart, guest_part};
+use plasmavmc_store::clock::{time_text, wall_ms};
+use plasmavmc_store::new_operation_id;
+use plasmavmc_types::{DiskWork, GuestPatch, OperationError, OperationKind, PatchPhase, ShortName, WorkAction};
+
+use super::guests;
+use super::item::{Item, Polled, failed};
+use crate::ApiError;
+use crate::backups::task_of;
+use crate::vms::act::Order;
+
+const LOOK: &str = include_str!("look.sh");
+const BEGIN: &str = include_str!("begin.sh");
+const WORK: &str = include_str!("work.sh");
+const FOLLOW: &str = include_str!("follow.sh");
+
+/// How long a guest may be silent, or busy with other packages. A dry run reports that instead.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(300);
+const DRY_RUN_TIMEOUT: Duration = Duration::from_secs(10);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(900);
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
+
+/// Returns a remark for people, or why the guest was skipped.
+pub async fn run(item: &Item<'_>, patch: GuestPatch) -> Result<String, ApiError> {
+    let mut guest = Guest { item, patch };
+    match guest.update().await.map_err(OperationError::from) {
+        Err(error)
+            if guest.patch.is_dry_run && !is_transient(&error)
+                || guest.patch.progress.phase == PatchPhase::Refresh && error.reason == "AGENT_FORBIDS" =>
+        {
+            Ok(error.message)
+        }
+        outcome => Ok(outcome?),
+    }
+}
+
+struct Guest<'a> {
+    item: &'a Item<'a>,
+    patch: GuestPatch,
+}
+
+impl Guest<'_> {
+    async fn update(&mut self) -> Result<String, ApiError> {
+        let patience = if self.patch.is_dry_run {
+            DRY_RUN_TIMEOUT
+        } else {
+            BUSY_TIMEOUT
+        };
+        let mut remark = String::new();
+        loop {
+            match self.patch.progress.phase {
+                PatchPhase::Refresh => {
+                    if let Some(reason) = self
+                        .item
+                        .backend
+                        .look(|view, heard| patch::skip_reason(view, heard, self.patch.vm))
+                    {
+                        return Ok(reason);
+                    }
+                    if !self.inspect(patience).await?.0.has_packages {
+                        return Ok("has no apt or dnf with systemd".to_owned());
+                    }
+                    self.work("refresh", "refreshing the package lists").await?;
+                }
+                PatchPhase::Install => {
+                    remark = self.snapshot().await?;
+                    self.work(
+                        "upgrade",
+                        &format!("installing updates of {} packages", self.patch.progress.updates),
+                    )
+                    .await?;
+                }
+                PatchPhase::Reboot => {
+                    remark = self.snapshot().await?;
+                    self.reboot().await?;
+                }
+                PatchPhase::Done => return Ok(remark),
+            }
+            let timeout = if self.patch.progress.phase == PatchPhase::Refresh {
+                patience
+            } else {
+                BOOT_TIMEOUT
+            };
+            let (seen, boot_id) = self.inspect(timeout).await?;
+            if self.patch.is_dry_run && seen.updates > 0 {
+                remark = patch::lack_of_room(&seen).unwrap_or_default();
+            }
+            self.patch.progress =
+                patch::advance(&self.patch, &seen, &boot_id).map_err(|why| failed("PATCH_FAILED", why))?;
+            self.item.checkpoint(WorkAction::Patch(self.patch.clone())).await?;
+        }
+    }
+
+    async fn script(&self, script: &str, argument: &str, input: &str) -> Polled<String> {
+        guests::exec(
+            self.item,
+            self.patch.vm,
+            "/bin/sh",
+            &["-c", script, "plasmavmc-patch", argument],
+            input,
+        )
+        .await
+    }
+
+    /// Returns the boot id of a guest that is healthy.
+    async fn healthy(&self) -> Polled<String> {
+        Ok(guests::health(self.item, self.patch.vm)
+            .await?
+            .and_then(|health| illness(&health).map_or(Ok(health.boot_id), Err)))
+    }
+
+    /// Waits until the guest is healthy and no package manager runs in it.
+    async fn inspect(&self, timeout: Duration) -> Result<(Inspection, String), ApiError> {
+        let boot_id = self.item.poll(timeout, || self.healthy()).await?;
+        let look = || async {
+            Ok(self
+                .script(LOOK, "", "")
+                .await?
+                .map(|output| patch::read(&output))
+                .and_then(|seen| seen.blocked.clone().map_or(Ok(seen), Err)))
+        };
+        let mut seen = self.item.poll(timeout, look).await?;
+        if seen.is_working && !self.patch.is_dry_run {
+            self.follow("update", "waiting for an earlier update").await?;
+            seen = self.item.poll(timeout, look).await?;
+        }
+        if seen.is_working {
+            return Err(failed("PATCH_FAILED", "another update is running in the guest"));
+        }
+        Ok((seen, boot_id))
+    }
+
+    /// Runs a part of `work.sh`, or follows the one that is running.
+    async fn work(&self, part: &str, step: &str) -> Result<(), ApiError> {
+        self.item.report(step);
+        self.item.poll(BUSY_TIMEOUT, || self.script(BEGIN, part, WORK)).await?;
+        self.follow(part, step).await
+    }
+
+    async fn follow(&self, part: &str, step: &str) -> Result<(), ApiError> {
+        let check = || async {
+            // An update may replace the guest agent, so it may be silent for a while.
+            let output = self.item.poll(BOOT_TIMEOUT, || self.script(FOLLOW, "", "")).await?;
+            match patch::read_work(&output) {
+                Work::Done => Ok(Ok(())),
+                Work::Running => Ok(Err(step.to_owned())),
+                Work::Failed(why) => Err(failed(
+                    "PATCH_FAILED",
+                    format!("the {part} of the packages failed (see /var/log/plasmavmc-patch.log in the guest): {why}"),
+                )),
+            }
+        };
+        self.item.poll(INSTALL_TIMEOUT, check).await
+    }
+
+    /// Only a new boot id proves that the guest has rebooted.
+    async fn reboot(&self) -> Result<(), ApiError> {
+        self.item
+            .order(
+                self.item.record.id,
+                Order::new(self.patch.vm.to_string(), OperationKind::Reboot, false, 0),
+            )
+            .await?;
+        let is_new = |boot_id: &String| !boot_id.is_empty() && *boot_id != self.patch.progress.boot_id;
+        let check = || async {
+            Ok(self
+                .healthy()
+                .await?
+                .ok()
+                .filter(is_new)
+                .ok_or_else(|| "waiting for the guest agent after the reboot".to_owned()))
+        };
+        self.item.poll(BOOT_TIMEOUT, check).await.map(drop)
+    }
+
+    /// Takes the snapshot, once, and returns a remark that names it.
+    async fn snapshot(&mut self) -> Result<String, ApiError> {
+        let (item, vm) = (self.item, self.patch.vm);
+        let Some(id) = self.patch.snapshot else {
+            return Ok(String::new());
+        };
+        let taken = || {
+            item.backend.cache.read(|view| {
+                points::of(view, vm)
+                    .snapshots
+                    .into_iter()
+                    .find(|snapshot| snapshot.job == id)
+            })
+        };
+        if taken().is_none() {
+            let time = time_text(wall_ms()).replace(['-', ':', 'Z'], "").replace('T', "-");
+            let work = DiskWork::Snapshot {
+                snapshot: ShortName::new(format!("patch-{time}"))?,
+                description: "before package updates".to_owned(),
+            };
+            let begun = item.begin_child(id, |view, _| {
+                let task = task_of(view, item.backend.find_vm(view, &vm.to_string())?, work.clone())?;
+                Ok(item.backend.scope.charged_snapshot(
+                    view,
+                    vm,
+                    item.backend.admit(view, id, task, item.backend.host)?,
+                )?)
+            });
+            match begun.await {
+                Err(ApiError::Rejected(rejection)) if rejection.reason == "NO_DISKS" => {
+                    return Ok("no snapshot: it has no disk".to_owned());
+                }
+                begun => begun?,
+            }
+            if let Err(ApiError::Failed(error)) = item.await_child(id).await
+                && taken().is_none()
+            {
+                // If the item is repeated, it begins a new operation.
+                self.patch.snapshot = Some(new_operation_id());
+                item.checkpoint(WorkAction::Patch(self.patch.clone())).await?;
+                return Err(error.into());
+            }
+        }
+        Ok(format!("snapshot {}", taken().ok_or_else(interrupted)?.name))
+    }
+}
+
+/// Why the guest cannot be controlled. Units that have failed are compared before and after the update instead.
+fn illness(health: &GuestHealth) -> Option<String> {
+    let is_ill = |part: &&GuestPart| match part.name.as_str() {
+        "systemd" => false,
+        "agent" => part.state() != guest_part::State::Ok,
+        _ => part.state() == guest_part::State::Broken,
+    };
+    let part = health.parts.iter().find(is_ill)?;
+    let said = [part.problem.as_str(), part.remedy.as_str()];
+    let said: Vec<&str> = said.into_iter().filter(|text| !text.is_empty()).collect();
+    Some(format!(
+        "the part {:?} of the guest is not in order: {}",
+        part.name,
+        said.join("; ")
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sick_guest_is_not_touched_but_units_may_have_failed_before() {
+        use guest_part::State::{Broken, Ok, Unknown};
+        let health = |name: &str, state: guest_part::State| GuestHealth {
+            parts: vec![GuestPart {
+                name: name.to_owned(),
+                state: state.into(),
+                problem: "it is silent".to_owned(),
+                ..GuestPart::default()
+            }],
+            ..GuestHealth::default()
+        };
+        for (name, state, is_ill) in [
+            ("agent", Ok, false),
+            ("agent", Unknown, true),
+            ("agent", Broken, true),
+            ("shutdown", Unknown, false),
+            ("shutdown", Broken, true),
+            ("systemd", Broken, false),
+        ] {
+            let problem = illness(&health(name, state));
+            assert_eq!(problem.is_some(), is_ill, "{name} {state:?}: {problem:?}");
+        }
+    }
+}

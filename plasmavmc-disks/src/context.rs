@@ -1,0 +1,120 @@
+//! What all work on the disks of this host shares.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::num::{NonZeroU32, NonZeroU64};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use plasmavmc_kvm::argv::Placed;
+use plasmavmc_kvm::image::{ImageError, QemuImg};
+use plasmavmc_kvm::machine::{Host, Machine};
+use plasmavmc_kvm::refused::Refused;
+use plasmavmc_store::Cache;
+use plasmavmc_types::{DiskLocation, VmId, VmSpec, Volume};
+
+use crate::files::HostFiles;
+use crate::images::{CopyError, Images};
+use crate::pools;
+use crate::pools::Pools;
+use crate::pools::identity::PoolError;
+use crate::pools::storage::{Silence, Storage};
+use crate::turns::Turns;
+
+/// The QEMUs of this host. The lock is held only for lookups and changes.
+pub type Machines = Arc<Mutex<BTreeMap<VmId, Machine>>>;
+
+#[derive(Debug)]
+pub struct DiskContext {
+    pub kvm: Arc<Host>,
+    pub pools: Arc<Pools>,
+    pub files: HostFiles,
+    /// Checked before any file of a VM is accessed.
+    pub storage: Storage,
+    pub qemu_img: QemuImg,
+    pub images: Images,
+    pub cache: Cache,
+    pub turns: Turns,
+    /// The settings of the server with these names.
+    pub storage_address: Option<IpAddr>,
+    pub resync_mb: Option<NonZeroU64>,
+    pub backup_percent: Option<NonZeroU32>,
+}
+
+/// Why the files of a VM are not available.
+#[derive(Debug, thiserror::Error)]
+pub enum StorageError {
+    #[error("{}", sentence(.0))]
+    Refused(Vec<Refused>),
+    #[error(transparent)]
+    Copy(#[from] CopyError),
+    #[error(transparent)]
+    Pool(#[from] PoolError),
+    #[error(transparent)]
+    Image(#[from] ImageError),
+    #[error("{0}; it goes on when that answers")]
+    Silent(#[from] Silence),
+    #[error("the copies of its disks: {0}")]
+    Copies(String),
+}
+
+pub fn sentence(refusals: &[Refused]) -> String {
+    let texts: Vec<String> = refusals.iter().map(ToString::to_string).collect();
+    texts.join(" ")
+}
+
+/// The directory with the state of a TPM. It contains the id of the VM, like the names of its volumes, and is none of them.
+pub fn tpm_state_name(vm: VmId) -> String {
+    format!("tpm.{vm}.state")
+}
+
+impl DiskContext {
+    pub fn pools(&self) -> &Pools {
+        &self.pools
+    }
+
+    /// The paths of all volumes that a VM names, of which `made` exist. Fails if a file is not allowed or a pool is not mounted.
+    pub async fn place(&self, vm: VmId, spec: &VmSpec, made: &BTreeSet<Volume>) -> Result<Placed, StorageError> {
+        let (pools, files, spec, made) = (Arc::clone(&self.pools), self.files.clone(), spec.clone(), made.clone());
+        let looked = tokio::task::spawn_blocking(move || {
+            pools.check(&spec)?;
+            let images = pools.place(vm, &spec, &made);
+            let mut refusals = files.check(&spec);
+            refusals.extend(pools::links(&images));
+            if refusals.is_empty() {
+                Ok(Placed {
+                    images,
+                    ..Placed::default()
+                })
+            } else {
+                Err(StorageError::Refused(refusals))
+            }
+        });
+        looked.await.map_err(|stopped| ImageError::Io {
+            what: "look at",
+            path: self.kvm.vms.clone(),
+            source: stopped.into(),
+        })?
+    }
+
+    /// Sees that the images of the cluster that the VM names are on this host.
+    pub async fn provide_images(&self, spec: &VmSpec) -> Result<(), StorageError> {
+        for disk in spec.disks.iter().filter(|disk| disk.has_cluster_image()) {
+            if let Some(DiskLocation::Volume { pool, volume }) = disk.backing.first().map(|image| &image.location) {
+                self.images.provide(pool, volume).await?;
+            }
+        }
+        self.provide_isos(spec).await
+    }
+
+    /// Sees that the discs in the VM's CD-ROM drives are on this host. Others are copied when a disk is made from them,
+    /// but a disc may be chosen long after the first start.
+    pub async fn provide_isos(&self, spec: &VmSpec) -> Result<(), StorageError> {
+        for cdrom in spec.cdroms.iter().filter(|cdrom| cdrom.iso.is_some()) {
+            if let Some(DiskLocation::Volume { pool, volume }) = &cdrom.image {
+                self.images.provide(pool, volume).await?;
+            }
+        }
+        Ok(())
+    }
+}

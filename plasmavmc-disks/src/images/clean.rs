@@ -1,0 +1,193 @@
+//! Removes the files of dropped images, and what interrupted downloads and imports left behind.
+//!
+//! Must never: remove an image that a disk is a clone of, also if the disk belongs to a VM that no record knows.
+
+use std::collections::BTreeSet;
+use std::future::pending;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use plasmavmc_core::volumes::unused_images;
+use plasmavmc_kvm::image::backing_name;
+use plasmavmc_storage::import::remove_leftovers;
+use plasmavmc_store::failpoint;
+use plasmavmc_types::ShortName;
+use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio_util::sync::CancellationToken;
+
+use super::{Images, PARTIAL};
+use crate::pools::storage::Place;
+
+/// How often to look for what a crash left behind.
+const LOOK_EVERY: Duration = Duration::from_secs(30);
+/// A VM that is being created may need an image that was dropped a moment ago. By then it has a record.
+const CREATED_WITHIN: Duration = Duration::from_secs(3);
+/// An interrupted download may be continued for this long.
+const KEEP_PARTIAL: Duration = Duration::from_secs(24 * 3600);
+
+impl Images {
+    pub(super) async fn keep_clean(self) {
+        tokio::select! {
+            () = self.0.stop.cancelled() => {}
+            () = self.clean_regularly() => {}
+        }
+    }
+
+    async fn clean_regularly(&self) {
+        let mut every = interval(LOOK_EVERY);
+        every.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut unused = BTreeSet::new();
+        // The pools whose problem was logged.
+        let mut known = BTreeSet::new();
+        loop {
+            tokio::select! {
+                _ = every.tick() => {}
+                () = self.others_are_unused(&unused) => {}
+            }
+            unused = self.unused();
+            if !unused.is_empty() {
+                sleep(CREATED_WITHIN).await;
+            }
+            let _naming = self.0.files.lock().await;
+            // None is removed if this host does not know the latest records.
+            let removable = match unused.is_empty() || self.0.store.catch_up().await.is_err() {
+                true => BTreeSet::new(),
+                false => &unused & &self.unused(),
+            };
+            for (_, place) in self.0.pools.places() {
+                match self.clean(&place, removable.clone()).await {
+                    Ok(()) => {
+                        known.remove(&place.name);
+                    }
+                    Err(error) if known.insert(place.name.clone()) => {
+                        tracing::warn!(place = %place.name, %error, "images that nobody needs stay there for now");
+                    }
+                    Err(_) => {}
+                }
+            }
+        }
+    }
+
+    /// Returns when other images are unused than these.
+    async fn others_are_unused(&self, known: &BTreeSet<ShortName>) {
+        let mut revision = self.0.cache.revision();
+        while self.unused() == *known {
+            // The cache ends with the server.
+            if revision.changed().await.is_err() {
+                pending::<()>().await;
+            }
+        }
+    }
+
+    fn unused(&self) -> BTreeSet<ShortName> {
+        self.0.cache.read(unused_images)
+    }
+
+    /// Cleans one pool, unless it is missing or its storage does not answer.
+    async fn clean(&self, place: &Place, unused: BTreeSet<ShortName>) -> io::Result<()> {
+        let Ok(Some(_)) = self.0.storage.space(place).await else {
+            return Ok(());
+        };
+        // A thread that hung with its storage must not go on later: what was unused may be in use by then.
+        let is_late = CancellationToken::new();
+        let _ends = is_late.clone().drop_guard();
+        let directory = place.directory.clone();
+        let cleans = tokio::task::spawn_blocking(move || clean(&directory, &unused, &is_late));
+        tokio::select! {
+            _ = self.0.storage.falls_silent(std::slice::from_ref(place)) => Ok(()),
+            cleaned = cleans => cleaned?,
+        }
+    }
+}
+
+/// Accesses a pool, so it may hang with its storage.
+fn clean(directory: &Path, unused: &BTreeSet<ShortName>, is_late: &CancellationToken) -> io::Result<()> {
+    remove_leftovers(directory)?;
+    let mut files: Vec<PathBuf> = Vec::new();
+    for entry in std::fs::read_dir(directory)? {
+        let entry = entry?;
+        if !entry.file_name().to_string_lossy().starts_with(PARTIAL) {
+            files.push(entry.path());
+            continue;
+        }
+        let age = || entry.metadata().ok()?.modified().ok()?.elapsed().ok();
+        if age().is_some_and(|age| age > KEEP_PARTIAL) {
+            remove(&entry.path())?;
+        }
+    }
+    let name_of = |path: &Path| path.file_name().map(|name| name.to_string_lossy().into_owned());
+    let is_unused = |path: &PathBuf| {
+        let name = name_of(path).unwrap_or_default();
+        unused.iter().any(|volume| volume.as_str() == name)
+    };
+    let (dropped, others): (Vec<PathBuf>, Vec<PathBuf>) = files.into_iter().partition(is_unused);
+    if dropped.is_empty() {
+        return Ok(());
+    }
+    // Disks that were kept of deleted VMs count as well. A file that cannot be read may be a clone of anything.
+    let mut bases = BTreeSet::new();
+    for path in others.iter().filter(|path| path.is_file()) {
+        let base = match backing_name(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            base => base?,
+        };
+        bases.extend(base.and_then(|base| name_of(Path::new(&base))));
+    }
+    let is_base = |image: &PathBuf| name_of(image).is_some_and(|name| bases.contains(&name));
+    for image in dropped.iter().filter(|image| !is_base(image)) {
+        if is_late.is_cancelled() {
+            break;
+        }
+        failpoint::CLEAN.around_blocking(|| remove(image))?;
+        tracing::info!(file = %image.display(), "a dropped image was removed");
+    }
+    Ok(())
+}
+
+/// Another host that shares the pool may have removed it already.
+fn remove(file: &Path) -> io::Result<()> {
+    match std::fs::remove_file(file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    #[test]
+    fn a_dropped_image_goes_when_no_disk_is_a_clone_of_it() {
+        let pool = tempfile::tempdir().unwrap();
+        let path = |name: &str| pool.path().join(name);
+        let make = |arguments: &[&str]| {
+            let arguments = ["create", "-q", "-f", "qcow2"].iter().chain(arguments);
+            assert!(Command::new("qemu-img").args(arguments).status().unwrap().success());
+        };
+        let text = |path: &Path| path.to_str().unwrap().to_owned();
+        for name in ["image-a", "image-b", "image-c"] {
+            make(&[&text(&path(name)), "1M"]);
+        }
+        make(&[
+            "-F",
+            "qcow2",
+            "-b",
+            &text(&path("image-a")),
+            &text(&path("web-root.7f3c")),
+        ]);
+        let unused = ["image-a", "image-b"].map(|name| ShortName::new(name).unwrap()).into();
+        let late = CancellationToken::new();
+        late.cancel();
+        let is_there = |name: &str| path(name).exists();
+        for (is_late, left) in [(late, [true; 3]), (CancellationToken::new(), [true, false, true])] {
+            clean(pool.path(), &unused, &is_late).unwrap();
+            assert_eq!(["image-a", "image-b", "image-c"].map(is_there), left);
+        }
+        std::fs::remove_file(path("web-root.7f3c")).unwrap();
+        clean(pool.path(), &unused, &CancellationToken::new()).unwrap();
+        assert!(!is_there("image-a"));
+    }
+}

@@ -1,0 +1,303 @@
+//! Copies the file of an image from another host, or from another pool.
+//!
+//! The name of the file contains its digest, so a copy is checked without any record.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use plasmavmc_kvm::image::protect;
+use plasmavmc_proto::node::{FetchImageRequest, FetchImageResponse};
+use plasmavmc_store::chain::chain;
+use plasmavmc_store::{failpoint, peers, task};
+use plasmavmc_types::{Address, HostId, ImageDigest, ImageName, OperationId, PoolName, Progress, ShortName};
+use tokio::io::AsyncWriteExt;
+use tokio::sync::{mpsc, watch};
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+use tonic::{Status, Streaming};
+
+use super::Images;
+
+/// A copy over a fast network may be done before anybody has to wait.
+const SOON: Duration = Duration::from_secs(2);
+const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
+/// Another host that sends nothing for this long has gone.
+const SILENCE: Duration = Duration::from_secs(30);
+const PIECE_BYTES: usize = 256 << 10;
+/// The names of all images begin with this: see [`ImageDigest::volume`].
+const IMAGE: &str = plasmavmc_types::ImageDigest::VOLUME_PREFIX;
+/// How many pieces may be on their way.
+const QUEUE: usize = 8;
+
+/// Why a VM has to wait for an image.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CopyError {
+    #[error("copies {image} from host {host}: {}", percent(*.progress))]
+    UnderWay {
+        image: String,
+        host: String,
+        progress: Progress,
+    },
+    #[error(
+        "image {image} is made from a disk of this VM, which starts after that: {}. Cancel operation {job} to start \
+         it now",
+        percent(*.progress)
+    )]
+    Read {
+        image: ImageName,
+        job: OperationId,
+        progress: Progress,
+    },
+    #[error("{image} is on no host that can be reached: {why}. Start the host that has it, or pull the image again")]
+    Nowhere { image: String, why: String },
+    #[error("{0}")]
+    Busy(&'static str),
+}
+
+fn percent(progress: Progress) -> String {
+    match progress.total_bytes {
+        0 => "begins".to_owned(),
+        total => format!("{} %", progress.done_bytes.saturating_mul(100) / total),
+    }
+}
+
+/// The copies that run, each with its state.
+pub(super) type Copies = Mutex<BTreeMap<PathBuf, watch::Receiver<State>>>;
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct State {
+    host: String,
+    progress: Progress,
+    /// Set at the end.
+    outcome: Option<Result<(), String>>,
+}
+
+impl Images {
+    /// Sees that the file of an image is in a pool. If it is not, it is copied from another host. The caller may drop
+    /// this future and ask again; the copy goes on.
+    pub async fn provide(&self, pool: &PoolName, volume: &ShortName) -> Result<(), CopyError> {
+        let Some(directory) = self.0.pools.directory(pool) else {
+            // The caller reports this with the field's name.
+            return Ok(());
+        };
+        let path = directory.join(volume.as_str());
+        if tokio::fs::try_exists(&path).await.unwrap_or(true) {
+            return Ok(());
+        }
+        let mut state = self.join(pool, volume, &path);
+        // If it takes longer, the state says how far it is.
+        let _ = timeout(SOON, state.wait_for(|state| state.outcome.is_some())).await;
+        let State {
+            host,
+            progress,
+            outcome,
+        } = state.borrow().clone();
+        let image = self.name_of(volume);
+        match outcome {
+            Some(Ok(())) => Ok(()),
+            Some(Err(why)) => Err(CopyError::Nowhere { image, why }),
+            None => Err(CopyError::UnderWay { image, host, progress }),
+        }
+    }
+
+    /// The copy to this path, started if it does not run.
+    fn join(&self, pool: &PoolName, volume: &ShortName, path: &Path) -> watch::Receiver<State> {
+        let mut copies = self.0.copies.lock();
+        if let Some(running) = copies.get(path) {
+            return running.clone();
+        }
+        let (sender, state) = watch::channel(State::default());
+        copies.insert(path.to_owned(), state.clone());
+        let (images, pool, volume, path) = (self.clone(), pool.clone(), volume.clone(), path.to_owned());
+        self.0.tasks.spawn(task::boxed(async move {
+            let outcome = tokio::select! {
+                () = images.0.stop.cancelled() => Err("this server stops".to_owned()),
+                copied = images.copy(&pool, &volume, &path, &sender) => copied,
+            };
+            images.0.copies.lock().remove(&path);
+            sender.send_modify(|state| state.outcome = Some(outcome));
+        }));
+        state
+    }
+
+    fn name_of(&self, volume: &ShortName) -> String {
+        let name = self.0.cache.read(|view| {
+            let mut images = view.images.values();
+            let image = images.find(|image| image.value.digest.volume() == *volume)?;
+            Some(image.value.name.clone())
+        });
+        name.map_or_else(|| format!("the image in file {volume}"), |name| format!("image {name}"))
+    }
+
+    async fn copy(
+        &self,
+        pool: &PoolName,
+        volume: &ShortName,
+        path: &Path,
+        state: &watch::Sender<State>,
+    ) -> Result<(), String> {
+        let (_, room_bytes) = self.room(pool).await.map_err(|error| chain(&error))?;
+        let mut hosts: Vec<(HostId, String, Address)> = self.0.cache.read(|view| {
+            let hosts = peers::hosts(view);
+            let hosts = hosts.map(|(id, name, address)| (id, name.to_string(), address.clone()));
+            hosts.collect()
+        });
+        // Another pool of this host may have it.
+        hosts.sort_by_key(|(id, ..)| *id != self.0.host);
+        let partial = path.with_file_name(self.partial(volume.as_str()));
+        let mut problems = Vec::new();
+        for (_, host, address) in hosts {
+            state.send_modify(|state| {
+                state.host.clone_from(&host);
+                state.progress = Progress::default();
+            });
+            let copied = match self.fetch(&address, volume).await {
+                Ok(pieces) => write(pieces, volume, &partial, room_bytes, state).await,
+                Err(problem) => Err(problem),
+            };
+            let named = match copied {
+                Ok(()) => {
+                    let named = failpoint::COPY.around(tokio::fs::rename(&partial, path)).await;
+                    named.map_err(|error| unwritten(path, error))
+                }
+                Err(problem) => Err(problem),
+            };
+            match named {
+                Ok(()) => return Ok(()),
+                Err(problem) => problems.push(format!("{host}: {problem}")),
+            }
+            // If this fails, the cleaner removes it later.
+            let _ = tokio::fs::remove_file(&partial).await;
+        }
+        Err(problems.join("; "))
+    }
+
+    /// Sends the file of an image to another host.
+    pub async fn send(&self, volume: &str) -> Result<mpsc::Receiver<Result<FetchImageResponse, Status>>, Status> {
+        let volume = ShortName::new(volume)
+            .ok()
+            .filter(|volume| volume.as_str().starts_with(IMAGE));
+        let opened = match volume {
+            Some(volume) => self.open(&volume).await,
+            None => None,
+        };
+        let (mut file, file_bytes) = opened.ok_or_else(|| Status::not_found("it does not have the image"))?;
+        let (sender, pieces) = mpsc::channel(QUEUE);
+        spawn_blocking(move || {
+            let mut buffer = vec![0; PIECE_BYTES];
+            loop {
+                let piece = match file.read(&mut buffer) {
+                    Ok(0) => return,
+                    Ok(read) => Ok(FetchImageResponse {
+                        file_bytes,
+                        data: buffer[..read].to_vec(),
+                    }),
+                    Err(error) => Err(Status::data_loss(error.to_string())),
+                };
+                let is_last = piece.is_err();
+                // An error means that the other host has disconnected.
+                if sender.blocking_send(piece).is_err() || is_last {
+                    return;
+                }
+            }
+        });
+        Ok(pieces)
+    }
+
+    /// Asks another host for the file of an image.
+    async fn fetch(&self, address: &Address, volume: &ShortName) -> Result<Streaming<FetchImageResponse>, String> {
+        let request = FetchImageRequest {
+            volume: volume.to_string(),
+        };
+        let asked = peers::ask(&self.0.tls, address, ANSWERS_WITHIN, |mut server| async move {
+            server.fetch_image(request).await
+        });
+        asked.await.map_err(|status| status.message().to_owned())
+    }
+
+    /// The file of an image in one of this host's pools, with its size.
+    async fn open(&self, volume: &ShortName) -> Option<(File, u64)> {
+        for (_, place) in self.0.pools.places() {
+            if self.0.storage.answers(std::slice::from_ref(&place)).await.is_err() {
+                continue;
+            }
+            let path = place.directory.join(volume.as_str());
+            let opens = spawn_blocking(move || {
+                let file = File::open(path).ok()?;
+                let bytes = file.metadata().ok()?.len();
+                Some((file, bytes))
+            });
+            if let Ok(Ok(Some(found))) = timeout(ANSWERS_WITHIN, opens).await {
+                return Some(found);
+            }
+        }
+        None
+    }
+}
+
+/// Writes what another host sends, and checks that it is the image.
+async fn write(
+    mut pieces: Streaming<FetchImageResponse>,
+    volume: &ShortName,
+    partial: &Path,
+    room_bytes: u64,
+    state: &watch::Sender<State>,
+) -> Result<(), String> {
+    let failed = |error| unwritten(partial, error);
+    let mut file = tokio::fs::File::create(partial).await.map_err(failed)?;
+    let mut hash = blake3::Hasher::new();
+    loop {
+        let piece = timeout(SILENCE, pieces.message()).await;
+        let piece = piece.map_err(|_| "it stopped sending".to_owned())?;
+        let Some(FetchImageResponse { file_bytes, data }) = piece.map_err(|status| status.message().to_owned())? else {
+            break;
+        };
+        if file_bytes > room_bytes {
+            let (needed, room) = (file_bytes >> 20, room_bytes >> 20);
+            return Err(format!(
+                "the image has {needed} MiB, and there is room for {room} MiB: free some space first"
+            ));
+        }
+        hash.update(&data);
+        file.write_all(&data).await.map_err(failed)?;
+        state.send_modify(|state| {
+            state.progress.total_bytes = file_bytes;
+            state.progress.done_bytes += data.len() as u64;
+        });
+    }
+    // Without `flush`, an error of the last write would get lost.
+    file.flush().await.map_err(failed)?;
+    file.sync_all().await.map_err(failed)?;
+    match ImageDigest::new(*hash.finalize().as_bytes()).volume() == *volume {
+        true => protect(partial).await.map_err(failed),
+        false => Err("what it sent is damaged".to_owned()),
+    }
+}
+
+fn unwritten(file: &Path, error: io::Error) -> String {
+    format!("{} cannot be written: {error}", file.display())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_progress_is_told_in_percent() {
+        let error = |done_bytes, total_bytes| CopyError::UnderWay {
+            image: "image debian-12".to_owned(),
+            host: "h2".to_owned(),
+            progress: Progress {
+                done_bytes,
+                total_bytes,
+            },
+        };
+        assert_eq!(error(1, 3).to_string(), "copies image debian-12 from host h2: 33 %");
+        assert_eq!(error(0, 0).to_string(), "copies image debian-12 from host h2: begins");
+    }
+}

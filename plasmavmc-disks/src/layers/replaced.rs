@@ -1,0 +1,62 @@
+//! Keeps the files that a restore or a revert replaces, so that it can be undone.
+//!
+//! ```text
+//!   <pool>/.<vm id>.replaced-TAG/     hard links, under the names that the files had in the pool
+//! ```
+//! After a revert, the older layers belong to the new disks as well. Nothing is merged into a layer with a second link.
+//!
+//! All functions here access a pool, so they may hang with its storage. Each can be repeated after a crash.
+
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use plasmavmc_kvm::image::layers;
+use plasmavmc_kvm::image::layers::{LAYER, NEXT};
+use plasmavmc_types::VmId;
+
+pub const REPLACED: &str = ".replaced-";
+
+pub fn directory(pool: &Path, vm: VmId, tag: &str) -> PathBuf {
+    pool.join(format!(".{vm}{REPLACED}{tag}"))
+}
+
+/// Gives a prepared file its name, and keeps the one that has it in the directory `kept`.
+pub fn replace(next: &Path, name: &Path, kept: &Path) -> io::Result<()> {
+    if name.try_exists()? {
+        DirBuilder::new().recursive(true).mode(0o700).create(kept)?;
+        let link = kept.join(name.file_name().unwrap_or_default());
+        link_with_layers(name, &link)?;
+        layers::sync_beside(&link)?;
+        layers::sync_beside(kept)?;
+        // The state of a TPM.
+        if name.is_dir() {
+            fs::remove_dir_all(name)?;
+        }
+    }
+    layers::rename_volume(next, name, || fs::rename(next, name))
+}
+
+/// Prepares the files in `kept` as those of the job with this tag.
+pub fn stage(kept: &Path, tag: &str) -> io::Result<()> {
+    for entry in fs::read_dir(kept)? {
+        let entry = entry?;
+        if layers::tag_in(&entry.path(), LAYER).is_none() {
+            let next = layers::beside(&kept.with_file_name(entry.file_name()), NEXT, tag);
+            link_with_layers(&entry.path(), &next)?;
+        }
+    }
+    layers::sync_beside(kept)
+}
+
+fn link_with_layers(from: &Path, to: &Path) -> io::Result<()> {
+    if from.is_dir() {
+        DirBuilder::new().recursive(true).mode(0o700).create(to)?;
+        fs::read_dir(from)?
+            .try_for_each(|entry| entry.and_then(|entry| layers::link(&entry.path(), &to.join(entry.file_name()))))?;
+        return fs::File::open(to)?.sync_all();
+    }
+    layers::link_layers(from, to)?;
+    layers::link(from, to)
+}

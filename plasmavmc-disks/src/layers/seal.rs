@@ -1,0 +1,330 @@
+//! Seals all disks of a VM at one moment, and reads what is sealed.
+//!
+//! Must never: leave a guest frozen or stopped; count the layer of a replica that may be from another moment.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::{join_all, try_join_all};
+use plasmavmc_core::copies::Known;
+use plasmavmc_core::points;
+use plasmavmc_core::points::AtHome;
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::visible::is_off;
+use plasmavmc_kvm::argv::Layer;
+use plasmavmc_kvm::image::size_for_people;
+use plasmavmc_kvm::layers::{Chain, on_disk, seal_closed, switch};
+use plasmavmc_kvm::machine::{Machine, Phase};
+use plasmavmc_kvm::qmp::Qmp;
+use plasmavmc_proto::node::SealReplicaRequest;
+use plasmavmc_storage::content::Reader;
+use plasmavmc_storage::replica;
+use plasmavmc_store::clock::wall_ms;
+use plasmavmc_store::{peers, task};
+use plasmavmc_types::{Address, Consistency, CopiesEpoch, Disk, HostId, OperationId, VmId, VmSpec};
+use tokio::time::timeout;
+
+use super::{Disks, DisksError, Place, own_disks, spec_of, tag_of};
+use crate::pools::notes_of;
+
+const ADOPTION_TIMEOUT: Duration = Duration::from_secs(15);
+/// The guest stands still for this long at most, waiting for a replica.
+const REPLICA_WITHIN: Duration = Duration::from_secs(3);
+
+/// The disks of a VM at one moment.
+#[derive(Debug)]
+pub struct Sealed {
+    pub consistency: Consistency,
+    pub at_ms: u64,
+    pub on_replicas: bool,
+    /// The VM as it was then.
+    pub spec: VmSpec,
+    /// By name.
+    pub disks: BTreeMap<String, SealedDisk>,
+    place: Place,
+}
+
+#[derive(Debug)]
+pub struct SealedDisk {
+    pub disk: Disk,
+    pub size_bytes: u64,
+    /// The one that was sealed comes first.
+    layers: Vec<Layer>,
+}
+
+/// The replicas in the set, with the numbers of their exports.
+type Replicas = Vec<(HostId, CopiesEpoch, Address)>;
+
+impl Disks {
+    /// The job has to be open: only that keeps its layers.
+    pub async fn seal(&self, vm: VmId, job: OperationId, with_replicas: bool) -> Result<Sealed, DisksError> {
+        // A server that has just started may not have adopted the QEMU yet. If it does not in time, the seal says so.
+        let is_adopted = |view: &ClusterView| {
+            let runs = points::is_steady(view, vm) && view.vms.get(&vm).is_some_and(|vm| !is_off(vm));
+            (!runs || self.machine(vm).is_some()).then_some(())
+        };
+        let _ = timeout(ADOPTION_TIMEOUT, self.store.wait_for(is_adopted)).await;
+        let disks = self.clone();
+        // It goes on if the caller gives up.
+        let seals = task::spawn(async move { disks.seal_in_turn(vm, job, with_replicas).await });
+        seals.await.map_err(std::io::Error::from)?
+    }
+
+    /// Fails unless the VM is placed here, and its disks may be sealed.
+    pub fn at_home<'a>(&self, view: &'a ClusterView, vm: VmId) -> Result<AtHome<'a>, DisksError> {
+        let home = AtHome::of(view, vm)?;
+        home.check_settled()?;
+        (home.host == self.host).then_some(home).ok_or(DisksError::Unsteady)
+    }
+
+    async fn seal_in_turn(&self, vm: VmId, job: OperationId, with_replicas: bool) -> Result<Sealed, DisksError> {
+        let _turn = self.context.turns.take(vm).await;
+        // Hosts look after the layers of those VMs that have a record.
+        let is_first = |view: &ClusterView| view.vms.get(&vm).is_some_and(|vm| vm.points.is_none());
+        self.change(|view| Ok(points::edit(view, vm, |_| ()).filter(|_| is_first(view))))
+            .await?;
+        let (spec, made, is_off) = self.cache().read(|view| {
+            let home = self.at_home(view, vm)?;
+            Ok::<_, DisksError>((home.record.value.spec().clone(), home.disks(), home.is_off()))
+        })?;
+        let place = Place::of(&self.context, vm, &spec).await?;
+        let at_ms = wall_ms();
+        let (consistency, on_replicas) = match is_off {
+            true => (Consistency::Off, self.seal_off(vm, job, &place, with_replicas).await?),
+            false => self.seal_running(vm, job, (&place, &made), with_replicas).await?,
+        };
+        let mut disks = BTreeMap::new();
+        for disk in made {
+            let layers = place.layers(&disk).await?.split_off(1);
+            let sealed = layers.first().filter(|layer| tag_of(layer) == points::tag(job));
+            let path = sealed.ok_or(DisksError::Unsteady)?.path.clone();
+            let size_bytes = on_disk(move || size_for_people(&path)).await?;
+            disks.insert(
+                disk.name.to_string(),
+                SealedDisk {
+                    disk,
+                    size_bytes,
+                    layers,
+                },
+            );
+        }
+        Ok(Sealed {
+            consistency,
+            at_ms,
+            on_replicas,
+            spec,
+            disks,
+            place,
+        })
+    }
+
+    /// Returns whether the replicas were sealed, too.
+    async fn seal_off(
+        &self,
+        vm: VmId,
+        job: OperationId,
+        place: &Place,
+        with_replicas: bool,
+    ) -> Result<bool, DisksError> {
+        let while_off = |view: &ClusterView| {
+            let home = self.at_home(view, vm)?;
+            let write = home.edit(|points| points.sealing = Some(job));
+            home.is_off().then_some(Some(write)).ok_or(DisksError::Unsteady)
+        };
+        // With a shared pool, the VM could start on another host.
+        self.change(while_off).await?;
+        let (disks, is_clean) = self.cache().read(|view| {
+            let is_clean = Known::of(view, vm).is_some_and(|known| known.copies.value.clean);
+            (AtHome::of(view, vm).map(|home| home.disks()), is_clean)
+        });
+        for disk in disks? {
+            let (volume, tag) = (place.volume(&disk)?, points::tag(job));
+            seal_closed(&self.context.qemu_img, &disk.name, &volume, &tag).await?;
+        }
+        // Copies are equal only after a clean end.
+        let on_replicas = with_replicas && is_clean && self.seal_replicas(vm, job, &self.replicas(vm)).await;
+        self.change(|view| Ok(points::edit(view, vm, |points| points.sealing = None)))
+            .await?;
+        Ok(on_replicas)
+    }
+
+    /// The machine of a VM, if it is the one that the cluster knows, and its guest has begun and not ended.
+    pub(super) fn steady_machine(&self, vm: VmId) -> Option<Machine> {
+        let machine = self.machine(vm)?;
+        let attempt = self
+            .cache()
+            .read(|view| Some(view.vms.get(&vm)?.current_status()?.value.attempt));
+        let state = machine.state().borrow().clone();
+        let is_steady = matches!(state.phase, Phase::Running | Phase::Paused(_)) && !state.frozen;
+        (is_steady && attempt == Some(machine.key().attempt)).then_some(machine)
+    }
+
+    async fn seal_running(
+        &self,
+        vm: VmId,
+        job: OperationId,
+        (place, disks): (&Place, &[Disk]),
+        with_replicas: bool,
+    ) -> Result<(Consistency, bool), DisksError> {
+        let machine = self.steady_machine(vm).ok_or(DisksError::Unsteady)?;
+        let (qmp, _devices) = machine.monitor().await?;
+        let runs = std::sync::Arc::clone(&machine.state().borrow().spec);
+        let chain = |wanted: &Disk| {
+            // As QEMU has it. A disk that waits for a restart to be added or changed cannot be sealed with the others.
+            let disk = own_disks(&runs).find(|disk| (&disk.name, &disk.location) == (&wanted.name, &wanted.location));
+            let disk = disk
+                .ok_or_else(|| plasmavmc_kvm::layers::LayerError::Differs(wanted.name.clone()))?
+                .clone();
+            let (qmp, volume) = (qmp.clone(), place.volume(wanted)?);
+            Ok(Chain { qmp, disk, volume })
+        };
+        let chains: Vec<Chain> = disks.iter().map(chain).collect::<Result<_, DisksError>>()?;
+        let sealed = self.seal_chains(&machine, &qmp, &chains, (job, with_replicas)).await;
+        machine.unquiesce().await;
+        for chain in chains.iter().filter(|_| sealed.is_err()) {
+            // If this fails too, it is done before the next change.
+            let _ = chain.settle().await;
+        }
+        sealed
+    }
+
+    async fn seal_chains(
+        &self,
+        machine: &Machine,
+        qmp: &Qmp,
+        chains: &[Chain],
+        (job, with_replicas): (OperationId, bool),
+    ) -> Result<(Consistency, bool), DisksError> {
+        let (vm, tag, mut prepared) = (machine.key().vm, points::tag(job), Vec::new());
+        for chain in chains {
+            prepared.push(chain.prepare(&self.context.qemu_img, &tag).await?);
+        }
+        let consistency = match machine.quiesce().await {
+            true => Consistency::Frozen,
+            false => Consistency::Crash,
+        };
+        let replicas = if with_replicas { self.replicas(vm) } else { Vec::new() };
+        let halted = if replicas.is_empty() {
+            None
+        } else {
+            machine.halt(qmp).await?
+        };
+        let switched = switch(qmp, prepared).await;
+        let mut on_replicas = false;
+        if let Some(halted) = halted {
+            let are_sealed = switched.is_ok() && self.seal_replicas(vm, job, &replicas).await;
+            // One that has left the set before the guest was stopped lacks writes.
+            on_replicas = halted.go_on().await? && are_sealed && self.replicas(vm) == replicas;
+        }
+        switched?;
+        Ok((consistency, on_replicas))
+    }
+
+    fn replicas(&self, vm: VmId) -> Replicas {
+        self.cache().read(|view| {
+            let Some(known) = Known::of(view, vm) else {
+                return Vec::new();
+            };
+            let others = peers::hosts(view).filter(|(host, ..)| *host != self.host && known.is_there(*host));
+            let replica =
+                |(host, _, address): (HostId, _, &Address)| Some((host, known.copy(host)?.export, address.clone()));
+            others.filter_map(replica).collect()
+        })
+    }
+
+    /// Returns whether all of them have done it in time.
+    async fn seal_replicas(&self, vm: VmId, job: OperationId, replicas: &Replicas) -> bool {
+        let asks = replicas.iter().map(async |(host, _, address)| {
+            let (vm, job) = (vm.to_string(), job.to_string());
+            let request = SealReplicaRequest { vm: vm.clone(), job };
+            let call = |mut server: peers::Server| async move { server.seal_replica(request).await };
+            let answer = peers::ask(&self.tls, address, REPLICA_WITHIN, call).await;
+            answer
+                .inspect_err(|status| tracing::warn!(vm, %host, why = status.message(), "a replica gets no snapshot"))
+                .is_ok()
+        });
+        !replicas.is_empty() && join_all(asks).await.into_iter().all(|is_sealed| is_sealed)
+    }
+
+    /// The disks of a replica on this host, with the monitors of their programs. `None`: no program has it open.
+    pub(super) async fn replica_chain(
+        &self,
+        vm: VmId,
+        spec: &VmSpec,
+        place: &Place,
+        disk: &Disk,
+    ) -> Result<Option<Chain>, DisksError> {
+        let volume = place.volume(disk)?;
+        let opened = on_disk(replica::opened).await?;
+        let Some(notes) =
+            notes_of(self.context.pools(), vm, spec).filter(|_| opened.iter().any(|it| it.path == volume))
+        else {
+            return Ok(None);
+        };
+        let (qmp, disk) = (replica::monitor(&notes, disk).await?, disk.clone());
+        Ok(Some(Chain { qmp, disk, volume }))
+    }
+
+    /// For the VM's host, whose guest stands still.
+    pub async fn seal_replica(&self, vm: VmId, job: OperationId) -> Result<(), DisksError> {
+        let disks = self.clone();
+        let seals = task::spawn(async move {
+            let _turn = disks.context.turns.take(vm).await;
+            disks.catch_up().await?;
+            let spec = disks.cache().read(|view| {
+                let known =
+                    Known::of(view, vm).filter(|known| known.owner() != disks.host && known.is_there(disks.host));
+                let is_open = points::jobs_of(view, vm).any(|(open, _)| open.id == job);
+                known
+                    .filter(|_| is_open)
+                    .ok_or(DisksError::Unsteady)
+                    .and_then(|_| spec_of(view, vm))
+            })?;
+            let (place, tag) = (Place::of(&disks.context, vm, &spec).await?, points::replica_tag(job));
+            let qemu_img = &disks.context.qemu_img;
+            for disk in own_disks(&spec) {
+                match disks.replica_chain(vm, &spec, &place, disk).await? {
+                    Some(chain) => seal_one(&chain, qemu_img, &tag).await?,
+                    None => seal_closed(qemu_img, &disk.name, &place.volume(disk)?, &tag).await?,
+                }
+            }
+            Ok(())
+        });
+        seals.await.map_err(std::io::Error::from)?
+    }
+
+    /// Opens sealed disks. `since` gives the job from whose seal on the changes of a disk are wanted; the result says for
+    /// each disk whether this host still has that layer, or else reads everything.
+    pub async fn read(
+        &self,
+        sealed: &Sealed,
+        since: impl Fn(&str, &SealedDisk) -> Option<OperationId>,
+    ) -> Result<Vec<(String, Reader, bool)>, DisksError> {
+        let (programs, mut opens) = (self.programs(), Vec::new());
+        for (name, sealed_disk) in &sealed.disks {
+            let SealedDisk { disk, layers, .. } = sealed_disk;
+            let since = since(name, sealed_disk).map(points::tag);
+            let newest = layers.iter().position(|layer| Some(tag_of(layer)) == since.as_deref());
+            let path = &layers.first().ok_or(DisksError::Unsteady)?.path;
+            let (placed, programs) = (sealed.place.0.with_files(&disk.location, path, layers), &programs);
+            opens.push(async move {
+                Ok((
+                    name.clone(),
+                    programs.read(disk, &placed, newest).await?,
+                    newest.is_some(),
+                ))
+            });
+        }
+        try_join_all(opens).await
+    }
+}
+
+/// Seals one disk that a program has open.
+pub(super) async fn seal_one(
+    chain: &Chain,
+    qemu_img: &plasmavmc_kvm::image::QemuImg,
+    tag: &str,
+) -> Result<(), DisksError> {
+    let prepared = chain.prepare(qemu_img, tag).await?;
+    Ok(switch(&chain.qmp, vec![prepared]).await?)
+}

@@ -1,0 +1,144 @@
+//! Gives a new replica the sealed layers of a VM's disks, so that its snapshots survive a failover and a migration.
+//!
+//! The replica is compared with the disk afterwards, so what the guest reads never depends on these layers.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use plasmavmc_kvm::argv::Placed;
+use plasmavmc_kvm::image::layers::{LAYER, OVERLAY};
+use plasmavmc_kvm::image::{QemuImg, backing_name, layers, size_for_people};
+use plasmavmc_kvm::layers::on_disk;
+use plasmavmc_proto::node::{LayerPiece, LayersRequest};
+use plasmavmc_store::chain::chain;
+use plasmavmc_store::{peers, task};
+use plasmavmc_types::{Address, Disk, VmId};
+use rustls::ClientConfig;
+use tokio::fs::File;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tonic::Status;
+
+use super::{Disks, DisksError, Place, own_disks, spec_of, tag_of};
+
+const PIECE_BYTES: u64 = 512 * 1024;
+const PIECE_WITHIN: Duration = Duration::from_secs(60);
+
+type Pieces = mpsc::Sender<Result<LayerPiece, Status>>;
+
+impl Disks {
+    pub fn send_layers(&self, vm: VmId) -> mpsc::Receiver<Result<LayerPiece, Status>> {
+        let (disks, (pieces, sent)) = (self.clone(), mpsc::channel(4));
+        task::spawn(async move {
+            let last = disks.send_each(vm, &pieces).await.map(|()| LayerPiece::default());
+            let _ = timeout(
+                PIECE_WITHIN,
+                pieces.send(last.map_err(|error| Status::unavailable(chain(&error)))),
+            )
+            .await;
+        });
+        sent
+    }
+
+    async fn send_each(&self, vm: VmId, pieces: &Pieces) -> Result<(), DisksError> {
+        // So that no layer is merged meanwhile.
+        let turn = self.context.turns.take(vm).await;
+        let spec = self.cache().read(|view| spec_of(view, vm))?;
+        let place = Place::of(&self.context, vm, &spec).await?;
+        if let Some(machine) = self.machine(vm) {
+            self.settle(&machine).await?;
+        }
+        let gives_way = || DisksError::Peer("its host needs the disks, or the other one does not read".to_owned());
+        let disks: Vec<&Disk> = own_disks(&spec).collect();
+        for disk in disks {
+            for layer in place.layers(disk).await?.split_off(1).into_iter().rev() {
+                let mut file = File::open(&layer.path).await?;
+                loop {
+                    let mut data = Vec::with_capacity(PIECE_BYTES as usize);
+                    if (&mut file).take(PIECE_BYTES).read_to_end(&mut data).await? == 0 {
+                        break;
+                    }
+                    let (disk, tag) = (disk.name.to_string(), tag_of(&layer).to_owned());
+                    let send = pieces.send(Ok(LayerPiece { disk, tag, data }));
+                    let is_sent = matches!(timeout(PIECE_WITHIN, send).await, Ok(Ok(())));
+                    (is_sent && !turn.is_wanted()).then_some(()).ok_or_else(gives_way)?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Puts the layers of the VM's host below the new, empty files of a replica.
+pub async fn fetch(
+    (tls, owner): (&Arc<ClientConfig>, &Address),
+    qemu_img: &QemuImg,
+    (vm, disks): (VmId, &[Disk]),
+    placed: &Placed,
+) -> Result<(), DisksError> {
+    let peer = |status: Status| DisksError::Peer(format!("its snapshots were not copied: {}", status.message()));
+    let request = LayersRequest { vm: vm.to_string() };
+    let call = |mut server: peers::Server| async move { server.fetch_layers(request).await };
+    let mut pieces = peers::ask(tls, owner, PIECE_WITHIN, call).await.map_err(peer)?;
+    let mut next = async || {
+        let piece = timeout(PIECE_WITHIN, pieces.message())
+            .await
+            .unwrap_or(Ok(None))
+            .map_err(peer)?;
+        piece.ok_or_else(|| peer(Status::unavailable("the transfer broke off")))
+    };
+    let mut piece = next().await?;
+    while !piece.disk.is_empty() {
+        let disk = disks.iter().find(|disk| disk.name.as_str() == piece.disk);
+        let disk = disk.ok_or_else(|| DisksError::NoDisk(piece.disk.clone()))?;
+        let (volume, _) = placed.resolve("disk", &disk.location)?;
+        let mut tags = Vec::new();
+        while piece.disk == disk.name.as_str() {
+            let tag = Some(piece.tag.clone()).filter(|tag| layers::is_tag(tag));
+            let tag = tag.ok_or(io::Error::from(io::ErrorKind::InvalidData))?;
+            let path = layers::beside(volume, LAYER, &tag);
+            let mut file = File::options()
+                .write(true)
+                .create_new(true)
+                .mode(0o600)
+                .open(path)
+                .await?;
+            while piece.disk == disk.name.as_str() && piece.tag == tag {
+                file.write_all(&piece.data).await?;
+                piece = next().await?;
+            }
+            file.flush().await?;
+            file.sync_all().await?;
+            tags.push(tag);
+        }
+        put_below(qemu_img, volume, &tags).await?;
+    }
+    Ok(())
+}
+
+/// `tags` are the layers that have arrived, oldest first.
+async fn put_below(qemu_img: &QemuImg, volume: &Path, tags: &[String]) -> Result<(), DisksError> {
+    let (Some(oldest), Some(newest)) = (tags.first(), tags.last()) else {
+        return Ok(());
+    };
+    let (oldest, empty) = (layers::beside(volume, LAYER, oldest), volume.to_owned());
+    let look = move || {
+        Ok((
+            backing_name(&oldest)? == backing_name(&empty)?,
+            size_for_people(&empty)?,
+        ))
+    };
+    let (has_same_image, size_bytes) = on_disk(look).await?;
+    let (overlay, volume) = (layers::beside(volume, OVERLAY, newest), volume.to_owned());
+    if !has_same_image {
+        tracing::warn!(file = %volume.display(), "it gets no snapshots: its image has another path on this host");
+        return Ok(on_disk(move || layers::remove_unused(&volume)).await?);
+    }
+    qemu_img
+        .create_overlay(&overlay, &layers::beside(&volume, LAYER, newest), size_bytes)
+        .await?;
+    Ok(on_disk(move || layers::rename(&overlay, &volume)).await?)
+}

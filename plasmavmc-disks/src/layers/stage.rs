@@ -1,0 +1,379 @@
+//! Prepares the files that replace the disks of a VM, or that a new VM begins with.
+//!
+//! ```text
+//!   FILE.next-TAG is written and synced --> the job commits `replacing` --> it becomes FILE --> `replacing` is cleared
+//!        |
+//!        +--> the job ends without that commit --> removed
+//! ```
+//! Must never: touch a disk before the commit, or remove a file that a commit names.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{DirBuilder, File};
+use std::io::Write;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::{points, room};
+use plasmavmc_kvm::image::layers::NEXT;
+use plasmavmc_kvm::image::{layers, size_for_people};
+use plasmavmc_kvm::layers::on_disk;
+use plasmavmc_storage::content::Writer;
+use plasmavmc_store::chain::chain;
+use plasmavmc_types::{Disk, OperationId, PoolName, ReplacedDisks, Snapshot, Task, VmId, VmSpec, Volume};
+
+use super::replaced::REPLACED;
+use super::{Disks, DisksError, Place, own_disks, replaced, spec_of, tag_of};
+use crate::context::{StorageError, tpm_state_name};
+use crate::images::CopyError;
+
+/// The name of the UEFI variables among the small files of a VM.
+pub const UEFI_VARS: &str = "uefi-vars";
+/// What the names of the files of its TPM begin with.
+const TPM: &str = "tpm-";
+/// The free space of the pools is looked at after so many bytes.
+const LOOK_AFTER_BYTES: usize = 32 << 20;
+
+/// Disks that are being written.
+#[derive(Debug)]
+pub struct Staging {
+    disks: Disks,
+    vm: VmId,
+    spec: VmSpec,
+    tag: String,
+    writers: BTreeMap<String, Writer>,
+    unchecked_bytes: usize,
+}
+
+impl Disks {
+    /// The directories of the pools in which a VM has disks, first that of its first disk.
+    fn directories(&self, spec: &VmSpec) -> Vec<PathBuf> {
+        let directory = |disk: &Disk| Some(self.context.pools().directory(&disk.own_volume()?.pool)?.to_owned());
+        spec.disks.iter().filter_map(directory).collect()
+    }
+
+    /// The UEFI variables and the state of the TPM of a VM, by name.
+    pub async fn small_files(&self, vm: VmId, spec: &VmSpec) -> Result<BTreeMap<String, Vec<u8>>, DisksError> {
+        let directories = self.directories(spec);
+        let read = on_disk(move || {
+            let find = |name: String| {
+                directories
+                    .iter()
+                    .map(|pool| pool.join(&name))
+                    .find(|path| path.exists())
+            };
+            let mut files = BTreeMap::new();
+            if let Some(vars) = find(Volume::uefi_vars_file(vm)) {
+                files.insert(UEFI_VARS.to_owned(), fs::read(vars)?);
+            }
+            for entry in find(tpm_state_name(vm))
+                .map(fs::read_dir)
+                .transpose()?
+                .into_iter()
+                .flatten()
+            {
+                let entry = entry?;
+                let name = entry.file_name().to_string_lossy().into_owned();
+                if entry.file_type()?.is_file() && !name.starts_with('.') {
+                    files.insert(format!("{TPM}{name}"), fs::read(entry.path())?);
+                }
+            }
+            Ok(files)
+        });
+        Ok(read.await?)
+    }
+
+    /// Fails if one of these pools would be nearly full with so many more bytes.
+    pub(super) async fn check_room(&self, pools: &BTreeSet<PoolName>, more_bytes: u64) -> Result<(), DisksError> {
+        for (pool, place) in self.context.pools().places().filter(|(pool, _)| pools.contains(*pool)) {
+            let space = self.context.storage.space(&place).await.map_err(StorageError::from)?;
+            if let Some(why) = space.and_then(|space| room::refuse_copy(space, more_bytes)) {
+                return Err(DisksError::NoRoom(pool.clone(), why));
+            }
+        }
+        Ok(())
+    }
+
+    /// Brings the images that a VM needs to this host.
+    pub async fn fetch_images(&self, spec: &VmSpec) -> Result<(), DisksError> {
+        loop {
+            // Each call waits for some seconds.
+            match self.context.provide_images(spec).await {
+                Err(StorageError::Copy(CopyError::UnderWay { .. })) => {}
+                provided => return Ok(provided?),
+            }
+        }
+    }
+
+    /// Creates empty files for the disks that pass. They are about to get `data_bytes`, if that is known.
+    pub async fn stage(
+        &self,
+        (vm, spec): (VmId, &VmSpec),
+        job: OperationId,
+        is_meant: impl Fn(&Disk) -> bool,
+        data_bytes: u64,
+    ) -> Result<Staging, DisksError> {
+        let (place, pools) = (Place::of(&self.context, vm, spec).await?, spec.own_pools());
+        // It is not known how the data is spread over several pools.
+        self.check_room(&pools, if pools.len() == 1 { data_bytes } else { 0 })
+            .await?;
+        self.fetch_images(spec).await?;
+        let known = std::sync::Arc::clone(&self.context.pools);
+        on_disk(move || {
+            pools
+                .iter()
+                .try_for_each(|pool| known.settle(pool))
+                .map_err(io::Error::other)
+        })
+        .await?;
+        let is_new = self.cache().read(|view| !view.vms.contains_key(&vm));
+        let (tag, mut writers) = (points::tag(job), BTreeMap::new());
+        let disks: Vec<&Disk> = own_disks(spec).filter(|disk| is_meant(disk)).collect();
+        for disk in disks {
+            let volume = place.volume(disk)?;
+            if is_new && tokio::fs::try_exists(&volume).await? {
+                return Err(DisksError::Exists(volume));
+            }
+            let placed = place
+                .0
+                .with_files(&disk.location, &layers::beside(&volume, NEXT, &tag), &[]);
+            writers.insert(disk.name.to_string(), self.programs().create(disk, &placed).await?);
+        }
+        Ok(Staging {
+            disks: self.clone(),
+            vm,
+            spec: spec.clone(),
+            tag,
+            writers,
+            unchecked_bytes: 0,
+        })
+    }
+
+    /// Prepares empty files on the layers of a snapshot. Returns the disks that the VM got after it.
+    pub async fn stage_revert(
+        &self,
+        vm: VmId,
+        job: OperationId,
+        snapshot: &Snapshot,
+    ) -> Result<Vec<String>, DisksError> {
+        let _turn = self.context.turns.take(vm).await;
+        let (spec, here) = self.cache().read(|view| (spec_of(view, vm), view.host_name(self.host)));
+        let (spec, tags) = (spec?, points::tags_of(snapshot));
+        let place = Place::of(&self.context, vm, &spec).await?;
+        let is_part = |disk: &&Disk| {
+            disk.own_volume()
+                .is_some_and(|volume| snapshot.volumes.contains(&volume))
+        };
+        let (parts, newer): (Vec<&Disk>, Vec<&Disk>) = own_disks(&spec).partition(is_part);
+        for disk in parts {
+            let mut layers = place.layers(disk).await?.into_iter();
+            let layer = layers.find(|layer| tags.iter().any(|tag| tag == tag_of(layer)));
+            let (here, name) = (here.clone(), disk.name.to_string());
+            let layer = layer.ok_or(DisksError::NoLayer { here, disk: name })?.path;
+            let (next, sealed) = (
+                layers::beside(&place.volume(disk)?, NEXT, &points::tag(job)),
+                layer.clone(),
+            );
+            let size_bytes = on_disk(move || size_for_people(&sealed)).await?;
+            self.context.qemu_img.create_overlay(&next, &layer, size_bytes).await?;
+        }
+        Ok(newer.into_iter().map(|disk| disk.name.to_string()).collect())
+    }
+
+    /// The directories in which this host keeps the files that a job has replaced.
+    pub(super) async fn replaced_here(
+        &self,
+        vm: VmId,
+        spec: &VmSpec,
+        job: OperationId,
+    ) -> Result<BTreeSet<PathBuf>, DisksError> {
+        let (pools, tag) = (self.directories(spec), points::tag(job));
+        let kept = pools.into_iter().map(move |pool| replaced::directory(&pool, vm, &tag));
+        Ok(on_disk(move || Ok(kept.filter(|kept| kept.is_dir()).collect())).await?)
+    }
+
+    /// Prepares the files that the last restore or revert has replaced.
+    pub async fn stage_undo(&self, vm: VmId, job: OperationId, undone: &ReplacedDisks) -> Result<(), DisksError> {
+        let _turn = self.context.turns.take(vm).await;
+        let (spec, here) = self.cache().read(|view| (spec_of(view, vm), view.host_name(self.host)));
+        let spec = spec?;
+        Place::of(&self.context, vm, &spec).await?;
+        let (kept, tag) = (self.replaced_here(vm, &spec, undone.job).await?, points::tag(job));
+        if kept.is_empty() {
+            if let Some(host) = undone.host.filter(|host| *host != self.host) {
+                return Err(DisksError::ReplacedElsewhere(
+                    self.cache().read(|view| view.host_name(host)),
+                ));
+            }
+            let disk = own_disks(&spec)
+                .next()
+                .map(|disk| disk.name.to_string())
+                .unwrap_or_default();
+            return Err(DisksError::NoLayer { here, disk });
+        }
+        Ok(on_disk(move || kept.iter().try_for_each(|kept| replaced::stage(kept, &tag))).await?)
+    }
+
+    /// Gives the files of a committed replacement their names, if the VM has one and is placed here.
+    pub async fn finish_replacement(&self, vm: VmId) -> Result<(), DisksError> {
+        let _turn = self.context.turns.take(vm).await;
+        self.catch_up().await?;
+        let Some(job) = self.cache().read(|view| self.replacing(view, vm)) else {
+            return Ok(());
+        };
+        let spec = self.cache().read(|view| spec_of(view, vm))?;
+        let place = Place::of(&self.context, vm, &spec).await?;
+        let volumes: Vec<PathBuf> = own_disks(&spec)
+            .map(|disk| place.volume(disk))
+            .collect::<Result<_, _>>()?;
+        let (pools, tag) = (BTreeSet::from_iter(self.directories(&spec)), points::tag(job));
+        on_disk(move || {
+            for pool in pools {
+                for (next, _) in staged_in(&pool)? {
+                    if let Some(name) = next
+                        .to_str()
+                        .and_then(|next| next.strip_suffix(&format!("{NEXT}{tag}")))
+                    {
+                        replaced::replace(&next, Path::new(name), &replaced::directory(&pool, vm, &tag))?;
+                    }
+                }
+            }
+            volumes
+                .iter()
+                .filter(|volume| volume.exists())
+                .try_for_each(|volume| layers::remove_unused(volume))
+        })
+        .await?;
+        let is_same = |view: &ClusterView| self.replacing(view, vm) == Some(job);
+        self.change(|view| Ok(points::edit(view, vm, |points| points.replacing = None).filter(|_| is_same(view))))
+            .await
+    }
+
+    pub(super) fn replacing(&self, view: &ClusterView, vm: VmId) -> Option<OperationId> {
+        let vm = view.vms.get(&vm).filter(|vm| vm.concerns(self.host))?;
+        vm.record.as_ref().filter(|record| !record.value.is_deleted())?;
+        vm.points.as_ref()?.value.replacing
+    }
+
+    /// Removes the files of jobs that have ended without a commit, and replaced files that are no longer kept.
+    pub async fn sweep(&self) {
+        for (_, place) in self.context.pools().places() {
+            let swept = async {
+                self.context
+                    .storage
+                    .answers(std::slice::from_ref(&place))
+                    .await
+                    .map_err(StorageError::from)?;
+                let directory = place.directory.clone();
+                let mut staged = on_disk(move || staged_in(&directory)).await?;
+                if !staged.is_empty() {
+                    // After the look: a job is stored before it creates a file.
+                    self.catch_up().await?;
+                    let needed = self.cache().read(needed_tags);
+                    staged.retain(|(_, tag)| !needed.contains(tag));
+                }
+                let remove = |path: &Path| {
+                    if path.is_dir() {
+                        fs::remove_dir_all(path)
+                    } else {
+                        layers::remove(path)
+                    }
+                };
+                Ok::<_, DisksError>(on_disk(move || staged.iter().try_for_each(|(path, _)| remove(path))).await?)
+            };
+            if let Err(error) = swept.await {
+                tracing::debug!(error = %chain(&error), "files of ended jobs are removed later");
+            }
+        }
+    }
+}
+
+pub(super) fn needed_tags(view: &ClusterView) -> BTreeSet<String> {
+    let open = view
+        .unfinished_operations()
+        .filter(|it| matches!(it.task, Task::Disks { .. }))
+        .map(|it| it.id);
+    let committed = view.vms.values().filter_map(|vm| vm.points.as_ref()?.value.replacing);
+    open.chain(committed)
+        .chain(kept_replacements(view))
+        .map(points::tag)
+        .collect()
+}
+
+/// The jobs whose replaced files are kept.
+fn kept_replacements(view: &ClusterView) -> BTreeSet<OperationId> {
+    let kept = view
+        .vms
+        .values()
+        .filter_map(|vm| vm.points.as_ref()?.value.replaced.as_ref());
+    kept.map(|replaced| replaced.job).collect()
+}
+
+/// The prepared and the replaced files in a pool, with the tags of their jobs.
+fn staged_in(pool: &Path) -> io::Result<Vec<(PathBuf, String)>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(pool)? {
+        let path = entry?.path();
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        // A prepared file may have layers.
+        let tag = [NEXT, REPLACED]
+            .iter()
+            .find_map(|kind| name.split_once(kind)?.1.split('.').next());
+        found.extend(
+            tag.filter(|tag| layers::is_tag(tag))
+                .map(|tag| (path.clone(), tag.to_owned())),
+        );
+    }
+    Ok(found)
+}
+
+impl Staging {
+    pub async fn write(&mut self, disk: &str, start: u64, data: &[u8]) -> Result<(), DisksError> {
+        self.unchecked_bytes += data.len();
+        if self.unchecked_bytes >= LOOK_AFTER_BYTES {
+            self.unchecked_bytes = 0;
+            self.disks.check_room(&self.spec.own_pools(), 0).await?;
+        }
+        let writer = self
+            .writers
+            .get_mut(disk)
+            .ok_or_else(|| DisksError::NoDisk(disk.to_owned()))?;
+        Ok(writer.write(start, data).await?)
+    }
+
+    pub fn has(&self, disk: &str) -> bool {
+        self.writers.contains_key(disk)
+    }
+
+    /// Returns once everything is on the storage. Of `files`, it takes those that [`Disks::small_files`] gives.
+    pub async fn finish(self, files: BTreeMap<String, Vec<u8>>) -> Result<(), DisksError> {
+        for writer in self.writers.into_values() {
+            writer.finish().await?;
+        }
+        let Some(pool) = self.disks.directories(&self.spec).into_iter().next() else {
+            return Ok(());
+        };
+        let next = |name: String| layers::beside(&pool.join(name), NEXT, &self.tag);
+        let (vars, tpm) = (next(Volume::uefi_vars_file(self.vm)), next(tpm_state_name(self.vm)));
+        let written = on_disk(move || {
+            for (name, data) in files {
+                let path = match name.strip_prefix(TPM).filter(|name| !name.contains('/')) {
+                    Some(name) => DirBuilder::new()
+                        .recursive(true)
+                        .mode(0o700)
+                        .create(&tpm)
+                        .map(|()| tpm.join(name))?,
+                    None if name == UEFI_VARS => vars.clone(),
+                    None => continue,
+                };
+                let mut file = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
+                file.write_all(&data)?;
+                file.sync_all()?;
+                layers::sync_beside(&path)?;
+            }
+            layers::sync_beside(&vars)
+        });
+        Ok(written.await?)
+    }
+}

@@ -1,0 +1,22 @@
+//! The disks of one host.
+//!
+//! ```text
+//!   pools       their directories, ids and free space, and whether they answer
+//!   files       which other files of the host a VM may name
+//!   images      pulls, copies and removes images
+//!   replicas    one task for each VM that has a replica here
+//!   layers      seals, merges and replaces the files of a disk;  turns: one at a time for each VM
+//!   operations  snapshot, revert, backup, restore, import, export; the scheduler of backup plans
+//! ```
+//! Must never: start or place a VM, or create a disk in place of one that is missing.
+
+#![forbid(unsafe_code)]
+
+pub mod context;
+pub mod files;
+pub mod images;
+pub mod layers;
+pub mod operations;
+pub mod pools;
+pub mod replicas;
+pub mod turns;

@@ -1,0 +1,173 @@
+//! Writes a backup, and deletes those that its plan no longer keeps.
+
+use std::time::Duration;
+
+use plasmavmc_api::ApiError;
+use plasmavmc_api::backups::service::{SHORT_ID, edit_state};
+use plasmavmc_api::backups::{mib, refused, settings, targets};
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::{backups, points};
+use plasmavmc_storage::backup::{Frame, NewBackup, Request as Ask, Worker};
+use plasmavmc_storage::content::{Reader, is_zero};
+use plasmavmc_types::{Backup, BackupState, LastBackup, ShortName, VmId};
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::{DiskJob, repository_error};
+use crate::layers::{DisksError, Sealed, SealedDisk};
+
+/// How long a backup waits for a VM that starts or stops.
+const STEADY_WITHIN: Duration = Duration::from_secs(60);
+
+pub async fn write(job: &DiskJob, vm: VmId, target: &ShortName, plan: Option<&ShortName>) -> Result<String, ApiError> {
+    let (backend, disks) = (job.backend(), &job.disks);
+    let repository = targets::repository(backend, target)?;
+    let last = backend
+        .cache
+        .read(|view| points::of(view, vm).backups.remove(target)?.last);
+    job.step("seals its disks", 0);
+    // A plan may find a VM that has just been started. If it takes longer, the seal says so.
+    let _ = timeout(
+        STEADY_WITHIN,
+        backend.wait_for(|view| points::is_steady(view, vm).then_some(())),
+    )
+    .await;
+    let sealed = disks.seal(vm, job.id, false).await?;
+    let mut files = disks.small_files(vm, &sealed.spec).await?;
+    files.extend(backend.cache.read(|view| settings::files(view, vm, &sealed.spec))?);
+    let new = describe(vm, &sealed, plan, last.as_ref());
+    job.step(format!("opens target {target}"), 0);
+    // A backup must not rely on data that pruning is about to delete.
+    backend.catch_up().await?;
+    backend
+        .wait_for(|view| (!backups::is_pruned(view, target)).then_some(()))
+        .await?;
+    let mut writer = Worker::start(&repository, Ask::Write(new))
+        .await
+        .map_err(repository_error)?;
+    let before = writer.sizes().await.map_err(repository_error)?;
+    let since = |name: &str, disk: &SealedDisk| {
+        backups::changes_since(last.as_ref()?, &disk.disk, disk.size_bytes, before.get(name).copied())
+    };
+    let readers = disks.read(&sealed, since).await?;
+    let read_bytes = readers.iter().map(|(_, reader, _)| reader.left_bytes()).sum();
+    job.step(format!("sends its disks to {target}"), read_bytes);
+    for (name, data) in files {
+        writer.send(&Frame::File(name), &data).await.map_err(repository_error)?;
+    }
+    for (name, reader, is_incremental) in readers {
+        writer
+            .send(&Frame::Disk { name, is_incremental }, &[])
+            .await
+            .map_err(repository_error)?;
+        send_blocks(job, reader, &mut writer).await?;
+    }
+    let backup = writer.finish().await.map_err(repository_error)?;
+    let volume = |(name, disk): (&String, &SealedDisk)| Some((name.clone(), disk.disk.own_volume()?));
+    let last = LastBackup {
+        id: backup.id.clone(),
+        created_at_ms: backup.created_at_ms,
+        job: job.id,
+        volumes: sealed.disks.iter().filter_map(volume).collect(),
+    };
+    job.commit(|view| {
+        Ok(edit_state(view, vm, target, |state| {
+            note_success(view, state, &last, plan)
+        }))
+    })
+    .await?;
+    expire(job, vm, target, plan).await?;
+    let problem = backend
+        .cache
+        .read(|view| Some(view.backup_targets.get(target)?.value.problem.clone()));
+    Ok(summary(&backup, read_bytes, &sealed, problem.unwrap_or_default()))
+}
+
+fn describe(vm: VmId, sealed: &Sealed, plan: Option<&ShortName>, last: Option<&LastBackup>) -> NewBackup {
+    NewBackup {
+        vm,
+        name: sealed.spec.name.to_string(),
+        plan: plan.cloned(),
+        consistency: sealed.consistency.word().to_owned(),
+        created_at_ms: sealed.at_ms,
+        sizes: sealed
+            .disks
+            .iter()
+            .map(|(name, disk)| (name.clone(), disk.size_bytes))
+            .collect(),
+        parent: last.map(|last| last.id.clone()),
+    }
+}
+
+fn note_success(view: &ClusterView, state: &mut BackupState, last: &LastBackup, plan: Option<&ShortName>) {
+    (state.last, state.failure) = (Some(last.clone()), None);
+    let planned = &mut state.planned_at_ms;
+    planned.extend(plan.map(|plan| (plan.clone(), last.created_at_ms)));
+    planned.retain(|plan, _| view.backup_plans.contains_key(plan));
+}
+
+/// `problem` is that of the target.
+fn summary(backup: &Backup, read_bytes: u64, sealed: &Sealed, problem: String) -> String {
+    let (id, added) = (&backup.id[..SHORT_ID], mib(backup.added_bytes));
+    let mut told = vec![format!("backup {id}: {} read, {added} added", mib(read_bytes))];
+    told.push(sealed.consistency.sentence().to_owned());
+    let others = sealed
+        .spec
+        .disks
+        .iter()
+        .filter(|disk| !sealed.disks.contains_key(disk.name.as_str()));
+    told.extend(others.map(|disk| format!("disk {} is left out", disk.name)));
+    if !problem.is_empty() {
+        told.push(format!("it may not be restorable, because of the target: {problem}"));
+    }
+    told.join("; ")
+}
+
+/// Runs at full speed while the guests of this host leave their disks alone.
+async fn send_blocks(job: &DiskJob, mut reader: Reader, writer: &mut Worker) -> Result<(), ApiError> {
+    let disks = &job.disks;
+    let (mut began, mut used_bytes) = (Instant::now(), disks.guests_storage_bytes());
+    while let Some((start, block)) = reader.next().await.map_err(DisksError::from)? {
+        let next_at = began + backups::time_for_block(began.elapsed(), disks.backup_percent());
+        let data: &[u8] = if is_zero(&block) { &[] } else { &block };
+        writer
+            .send(&Frame::Block(start), data)
+            .await
+            .map_err(repository_error)?;
+        job.advance(block.len());
+        let before = std::mem::replace(&mut used_bytes, disks.guests_storage_bytes());
+        if used_bytes != before {
+            sleep_until(next_at).await;
+        }
+        began = Instant::now();
+    }
+    Ok(())
+}
+
+async fn expire(job: &DiskJob, vm: VmId, target: &ShortName, plan: Option<&ShortName>) -> Result<(), ApiError> {
+    let wanted = job.backend().cache.read(|view| {
+        let (plan, target) = (plan?.clone(), &view.backup_targets.get(target)?.value);
+        let keep = view
+            .backup_plans
+            .get(&plan)
+            .filter(|_| !target.is_append_only)?
+            .value
+            .keep;
+        Some((target.repository.clone(), Ask::Expire { vm, plan, keep }))
+    });
+    let Some((repository, request)) = wanted else {
+        return Ok(());
+    };
+    job.step("deletes the backups that its plan no longer keeps", 0);
+    let expired = async {
+        Worker::start(&repository, request)
+            .await
+            .map_err(repository_error)?
+            .done()
+            .await
+            .map_err(repository_error)
+    };
+    expired.await.map_err(|error| {
+        let message = format!("the backup was made, but older ones were not deleted: {error}");
+        refused(plasmavmc_core::code::Code::FailedPrecondition, "NOT_EXPIRED", message)
+    })
+}

@@ -1,0 +1,195 @@
+//! The operations on disks and repositories that this host carries out, and the scheduler of backup plans.
+//!
+//! Must never: stop a VM before everything that could refuse has been checked.
+
+mod backups;
+mod repository;
+mod restore;
+mod snapshots;
+pub mod transfer;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::TryFutureExt;
+use plasmavmc_api::backups::refused;
+use plasmavmc_api::caller::Caller;
+use plasmavmc_api::requests::Asked;
+use plasmavmc_api::vms::act::{Order, act};
+use plasmavmc_api::{ApiError, Backend};
+use plasmavmc_core::code::Code;
+use plasmavmc_core::operations::interrupted;
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::{backups as plans, points};
+use plasmavmc_storage::backup::BackupError;
+use plasmavmc_store::clock::{utc_offset_s, wall_ms};
+use plasmavmc_store::{Running, Transaction, new_operation_id};
+use plasmavmc_types::{DiskWork, OperationId, OperationKind, RepositoryWork, Role, Task, VmId};
+use tokio::time::{Instant, MissedTickBehavior, interval};
+
+use crate::layers::Disks;
+
+/// How often plans are looked at.
+const TICK: Duration = Duration::from_secs(1);
+
+/// For a forced stop, or the beginning of a start.
+const ORDER_WITHIN: Duration = Duration::from_secs(120);
+
+/// An operation on disks or a repository that this host runs. Clones share it.
+#[derive(Debug, Clone)]
+pub struct DiskJob {
+    backend: Backend,
+    pub disks: Disks,
+    pub id: OperationId,
+    pub running: Arc<Running>,
+}
+
+impl DiskJob {
+    pub fn new(backend: &Backend, disks: &Disks, running: Running) -> Self {
+        Self {
+            backend: backend.clone(),
+            disks: disks.clone(),
+            id: running.id,
+            running: Arc::new(running),
+        }
+    }
+
+    pub fn backend(&self) -> &Backend {
+        &self.backend
+    }
+
+    pub fn step(&self, step: impl Into<String>, total_bytes: u64) {
+        self.running.reporter.step(step, total_bytes);
+    }
+
+    pub fn advance(&self, bytes: usize) {
+        self.running.reporter.advance(bytes);
+    }
+
+    pub async fn commit(
+        &self,
+        decide: impl Fn(&ClusterView) -> Result<Transaction, ApiError> + Send + Sync,
+    ) -> Result<(), ApiError> {
+        self.running.commit(decide).await
+    }
+
+    /// Does the work, and then removes the files that it has staged and not used.
+    pub async fn run(&self, work: impl Future<Output = Result<String, ApiError>> + Send) -> Result<(), ApiError> {
+        let outcome = self.running.run(work.err_into()).await;
+        self.disks.sweep().await;
+        Ok(outcome.map(drop)?)
+    }
+}
+
+pub async fn run(job: DiskJob, task: Task) {
+    // The record of the operation has the outcome.
+    let _ = job.run(carry_out(&job, &task)).await;
+}
+
+/// Stops, starts or deletes a VM, and waits only for a stop. For `job`, see [`points::note_order`].
+pub async fn order(backend: &Backend, vm: VmId, kind: OperationKind, job: Option<OperationId>) -> Result<(), ApiError> {
+    let waits = matches!(kind, OperationKind::Stop { .. });
+    let order = Order {
+        force_delete: true,
+        job,
+        ..Order::new(vm.to_string(), kind, waits, 0)
+    };
+    order_as_admin(backend, order).await
+}
+
+pub async fn order_as_admin(backend: &Backend, order: Order) -> Result<(), ApiError> {
+    let caller = Caller {
+        deadline: Instant::now() + ORDER_WITHIN,
+        role: Role::Admin,
+    };
+    act(backend, order, Asked::new("", "", &())?, caller).await.map(drop)
+}
+
+/// Begins what backup plans want, and removes what has expired.
+pub async fn schedule(backend: Backend) {
+    let backend = &backend;
+    let mut ticks = interval(TICK);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+    loop {
+        ticks.tick().await;
+        for (vm, job) in backend.cache.read(|view| points::left_off(view, backend.host)) {
+            if let Err(error) = restore::start_again(backend, vm, job).await {
+                tracing::debug!(%vm, %error, "it is not started again yet");
+            }
+        }
+        // What is not deleted in time becomes a problem in the status.
+        let expire = |view: &ClusterView| points::expire_replaced(view, backend.host, wall_ms());
+        if backend.cache.read(expire).is_some()
+            && let Err(error) = backend.change(|view| Ok(expire(view))).await
+        {
+            tracing::debug!(%error, "replaced disks are kept a little longer");
+        }
+        // Whatever keeps backups from beginning shows when they are overdue.
+        if let Err(error) = follow_plans(backend).await {
+            tracing::debug!(%error, "a planned job has not begun");
+        }
+        for vm in backend
+            .cache
+            .read(|view| plans::expired_vms(view, backend.host, wall_ms()))
+        {
+            if let Err(error) = order(backend, vm, OperationKind::Delete, None).await {
+                tracing::debug!(%vm, %error, "a temporary VM is not deleted yet");
+            }
+        }
+    }
+}
+
+async fn follow_plans(backend: &Backend) -> Result<(), ApiError> {
+    let due = |view: &ClusterView| plans::due(view, backend.host, wall_ms(), |zone| utc_offset_s(zone).unwrap_or(0));
+    let is_due = backend.cache.read(|view| due(view).is_some());
+    let decide = |view: &ClusterView| {
+        let Some(task) = due(view) else { return Ok(None) };
+        let write = backend.admit(view, new_operation_id(), task.clone(), backend.host)?;
+        Ok(Some(match &task {
+            Task::Repository { target, work } => plans::edit_target(view, target, write, |it| match work {
+                RepositoryWork::Prune => it.pruned_at_ms = wall_ms(),
+                _ => it.checked_at_ms = Some(wall_ms()),
+            }),
+            _ => write,
+        }))
+    };
+    if is_due { backend.change(decide).await } else { Ok(()) }
+}
+
+/// Returns what the job has achieved, for people.
+async fn carry_out(job: &DiskJob, task: &Task) -> Result<String, ApiError> {
+    match task {
+        Task::Disks { vm, name, work } => match work {
+            DiskWork::Snapshot { snapshot, description } => snapshots::take(job, *vm, snapshot, description).await,
+            DiskWork::Revert { snapshot } => snapshots::revert(job, *vm, snapshot).await,
+            DiskWork::Backup { target, plan } => backups::write(job, *vm, target, plan.as_ref()).await,
+            DiskWork::Restore { target, backup } => restore::in_place(job, *vm, target, backup).await,
+            DiskWork::Recreate {
+                target,
+                backup,
+                start,
+                succeeds,
+            } => restore::anew(job, (*vm, name), (target, backup), *start, *succeeds).await,
+            DiskWork::Open { target, backup } => restore::temporary(job, (*vm, name), (target, backup)).await,
+            DiskWork::Test { target } => restore::test(job, *vm, target).await,
+            // The call that has their stream runs these.
+            DiskWork::Export | DiskWork::Import => Err(interrupted().into()),
+        },
+        Task::Repository { target, work } => repository::maintain(job, target, *work).await,
+        _ => Err(interrupted().into()),
+    }
+}
+
+pub fn repository_error(error: BackupError) -> ApiError {
+    let (code, reason) = match error {
+        BackupError::Address(_) | BackupError::NoRepository(_) => (Code::FailedPrecondition, "NO_REPOSITORY"),
+        BackupError::WrongKey => (Code::FailedPrecondition, "WRONG_KEY"),
+        BackupError::NoBackup(_) => (Code::NotFound, "BACKUP_NOT_FOUND"),
+        // Not "unavailable": clients would ask the next server, for the same target.
+        BackupError::Hangs(_) | BackupError::Target(_) => (Code::FailedPrecondition, "TARGET_FAILS"),
+        BackupError::Damaged(_) => (Code::FailedPrecondition, "REPOSITORY_DAMAGED"),
+        BackupError::Worker(_) => (Code::Internal, "WORKER_FAILED"),
+    };
+    refused(code, reason, error.to_string())
+}

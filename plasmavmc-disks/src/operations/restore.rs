@@ -1,0 +1,299 @@
+//! Brings the disks of a backup back: to its VM, to a new one, or to a temporary one without a network.
+//!
+//! Must never: stop a VM or touch its disks before the whole backup has been read and written.
+
+use std::time::Duration;
+
+use plasmavmc_api::backups::restore::{NewVm, check_fit, host_of, last_backup};
+use plasmavmc_api::backups::service::{SHORT_ID, edit_state};
+use plasmavmc_api::backups::{refused, settings, targets};
+use plasmavmc_api::vms::act::Order;
+use plasmavmc_api::{ApiError, Backend};
+use plasmavmc_core::code::Code;
+use plasmavmc_core::points::AtHome;
+use plasmavmc_core::restored::{Predecessor, Purpose};
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::{points, restored};
+use plasmavmc_storage::backup::{BackupError, Frame, Request, Worker};
+use plasmavmc_store::clock::wall_ms;
+use plasmavmc_store::task;
+use plasmavmc_types::{
+    AgentHealth, AgentPolicy, BackupState, BootedBackup, Disk, ObservedState, OperationId, OperationKind,
+    ReplacedDisks, Saved, ShortName, Snapshot, VmId, VmName, VmRecord, VmSpec,
+};
+use tokio::time::timeout;
+
+use super::{DiskJob, order, order_as_admin, repository_error};
+use crate::layers::{DisksError, Staging};
+
+/// From a forced stop until the copies of the disks say that nothing runs.
+const OFF_WITHIN: Duration = Duration::from_secs(60);
+
+/// A guest without its network waits for that for some minutes, and may check its file systems.
+const BOOTS_WITHIN: Duration = Duration::from_secs(900);
+
+async fn open(backend: &Backend, target: &ShortName, id: &str) -> Result<(Worker, Saved), ApiError> {
+    let id = id.to_owned();
+    let mut reader = Worker::start(
+        &targets::repository(backend, target)?,
+        Request::Read { id, with_disks: true },
+    )
+    .await
+    .map_err(repository_error)?;
+    let mut saved = reader.saved().await.map_err(repository_error)?;
+    saved.backup.vm = backend.cache.read(|view| restored::current_id(view, saved.backup.vm));
+    Ok((reader, saved))
+}
+
+/// Deletes the VM of a dead host. Reading a backup may have taken hours, so the host may be back.
+async fn delete_predecessor(backend: &Backend, old: VmId) -> Result<(), ApiError> {
+    backend.catch_up().await?;
+    if let (host, true) = backend.cache.read(|view| host_of(view, old)) {
+        let message = format!("host {host} has come back during the restore, so its VM stays as it is");
+        return Err(refused(Code::FailedPrecondition, "HOST_ALIVE", message));
+    }
+    let deletion = Order {
+        force_delete: true,
+        // They are newer than the backup, should their host come back.
+        keep_disks: true,
+        ..Order::new(old.to_string(), OperationKind::Delete, false, 0)
+    };
+    order_as_admin(backend, deletion).await
+}
+
+/// Writes the disks and the small files of a backup beside those of a VM.
+async fn stage(job: &DiskJob, (mut reader, saved): (Worker, &Saved), vm: (VmId, &VmSpec)) -> Result<(), ApiError> {
+    let is_saved = |disk: &Disk| saved.sizes.contains_key(disk.name.as_str());
+    let mut staging: Staging = job.disks.stage(vm, job.id, is_saved, saved.backup.data_bytes).await?;
+    job.step(
+        format!("reads backup {}", &saved.backup.id[..SHORT_ID]),
+        saved.backup.data_bytes,
+    );
+    let mut disk = String::new();
+    loop {
+        match reader.receive().await.map_err(repository_error)? {
+            (Frame::Disk { name, .. }, _) => disk = name,
+            (Frame::Block(start), data) => {
+                staging.write(&disk, start, &data).await?;
+                job.advance(data.len());
+            }
+            (Frame::Done, _) => return Ok(staging.finish(saved.files.clone()).await?),
+            (other, _) => {
+                return Err(repository_error(BackupError::Worker(format!(
+                    "{other:?} was not expected"
+                ))));
+            }
+        }
+    }
+}
+
+pub async fn in_place(job: &DiskJob, vm: VmId, target: &ShortName, backup: &str) -> Result<String, ApiError> {
+    let (reader, saved) = open(job.backend(), target, backup).await?;
+    let spec = job.backend().cache.read(|view| {
+        let home = AtHome::of(view, vm)?;
+        check_fit(&home, &saved).map(|()| home.record.value.spec().clone())
+    })?;
+    stage(job, (reader, &saved), (vm, &spec)).await?;
+    let started = replace_disks(job, vm, |_| Ok(Vec::new())).await?;
+    let newer = spec
+        .written_disks()
+        .filter(|disk| !saved.sizes.contains_key(disk.name.as_str()));
+    let newer = newer.map(|disk| format!("disk {} is not in the backup, and stays as it is", disk.name));
+    Ok(std::iter::once(started).chain(newer).collect::<Vec<_>>().join("; "))
+}
+
+/// Switches a VM off, gives it the files that the job has prepared, and starts it again if it was on. `snapshots` says
+/// which snapshots these have.
+pub async fn replace_disks(
+    job: &DiskJob,
+    vm: VmId,
+    snapshots: impl Fn(&ClusterView) -> Result<Vec<Snapshot>, ApiError> + Send + Sync + 'static,
+) -> Result<String, ApiError> {
+    job.step("replaces its disks", 0);
+    let id = job.id;
+    // The VM must not stay off, and a job that has replaced the disks must not count as cancelled.
+    job.running.finish_anyway();
+    let operation = job.clone();
+    let replaces = task::spawn(async move {
+        let (backend, disks) = (operation.backend(), &operation.disks);
+        let decide =
+            |view: &ClusterView| Ok::<_, ApiError>(disks.at_home(view, vm)?.replace(id, snapshots(view)?, wall_ms()));
+        backend.catch_up().await?;
+        let is_on = |view: &ClusterView| Ok::<_, ApiError>(AtHome::of(view, vm)?.is_meant_to_run());
+        let was_on = backend.cache.read(|view| decide(view).and_then(|_| is_on(view)))?;
+        let replaced = async {
+            if was_on {
+                order(backend, vm, OperationKind::Stop { force: true }, Some(id)).await?;
+            }
+            // If it is not off by then, the commit says so.
+            let _ = timeout(OFF_WITHIN, backend.wait_for(|view| decide(view).transpose())).await;
+            operation
+                .commit(|view| decide(view)?.ok_or_else(|| DisksError::Unsteady.into()))
+                .await?;
+            Ok::<_, ApiError>(disks.finish_replacement(vm).await?)
+        };
+        let replaced = replaced.await;
+        let is_noted = backend.cache.read(|view| points::of(view, vm).stopped_by == Some(id));
+        match is_noted {
+            true => replaced
+                .and(start_again(backend, vm, id).await)
+                .map(|()| "the VM starts again"),
+            false => replaced.map(|()| "the VM stays off"),
+        }
+    });
+    let started = replaces
+        .await
+        .map_err(|stopped| ApiError::Internal(stopped.to_string()))??;
+    let name = job.backend().cache.read(|view| view.vm_name(vm));
+    Ok(format!(
+        "{started}; for a day, reverting {name} to the snapshot {} brings back the disks that it had",
+        ReplacedDisks::NAME
+    ))
+}
+
+/// Starts a VM that this job has switched off. Unless that is refused for good, a failure leaves it to be tried again.
+pub async fn start_again(backend: &Backend, vm: VmId, job: OperationId) -> Result<(), ApiError> {
+    let started = order(backend, vm, OperationKind::Start, Some(job)).await;
+    if let Err(ApiError::Rejected(refused)) = &started
+        && refused.code != Code::Aborted
+        && refused.reason != "VM_STOPPING"
+    {
+        let is_noted = |view: &ClusterView| points::of(view, vm).stopped_by == Some(job);
+        let forget = |view: &ClusterView| points::edit(view, vm, |points| points.stopped_by = None);
+        backend
+            .change(|view| Ok(forget(view).filter(|_| is_noted(view))))
+            .await?;
+    }
+    started
+}
+
+/// Stores a new VM whose disks the job has prepared on this host.
+pub async fn create(
+    job: &DiskJob,
+    start: bool,
+    predecessor: Option<&Predecessor>,
+    record: impl Fn(&ClusterView) -> Result<VmRecord, ApiError> + Send + Sync,
+) -> Result<(), ApiError> {
+    let (backend, vm) = (job.backend(), job.backend().cache.read(&record)?.id());
+    job.commit(|view| {
+        Ok(restored::create(
+            view,
+            record(view)?,
+            (backend.host, job.id),
+            predecessor,
+        )?)
+    })
+    .await?;
+    job.disks.finish_replacement(vm).await?;
+    if start {
+        order(backend, vm, OperationKind::Start, None).await
+    } else {
+        Ok(())
+    }
+}
+
+/// Makes a VM from a backup. Returns what is different about it.
+async fn recreate(
+    job: &DiskJob,
+    opened: (Worker, &Saved),
+    mut vm: NewVm<'_>,
+    start: bool,
+) -> Result<Vec<String>, ApiError> {
+    let (backend, saved): (&Backend, &Saved) = (job.backend(), opened.1);
+    let (with_images, _) = backend.cache.read(|view| vm.record(view, saved))?;
+    backend.look(|view, heard| restored::host_for(view, heard, &with_images, Some(backend.host)))?;
+    // The only host with an image may be dead. A backup has all data of its disks.
+    vm.uses_images = job.disks.fetch_images(with_images.spec()).await.is_ok();
+    let (first, notes) = backend.cache.read(|view| vm.record(view, saved))?;
+    stage(job, opened, (vm.id, first.spec())).await?;
+    if let Some(old) = backend.cache.read(|view| vm.to_delete(view).map(VmRecord::id)) {
+        delete_predecessor(backend, old).await?;
+    }
+    // Addresses and numbers may have been taken meanwhile. The disks have to be those that were written.
+    let record = |view: &ClusterView| {
+        let (record, _) = vm.record(view, saved)?;
+        (record.spec().disks == first.spec().disks)
+            .then_some(record)
+            .ok_or_else(|| DisksError::Unsteady.into())
+    };
+    create(job, start, vm.predecessor, record).await.map(|()| notes)
+}
+
+pub async fn anew(
+    job: &DiskJob,
+    vm: (VmId, &VmName),
+    (target, backup): (&ShortName, &str),
+    start: bool,
+    succeeds: bool,
+) -> Result<String, ApiError> {
+    let (reader, saved) = open(job.backend(), target, backup).await?;
+    let purpose = if succeeds || saved.backup.vm == vm.0 {
+        Purpose::Same
+    } else {
+        Purpose::Copy
+    };
+    let predecessor = succeeds.then(|| job.backend().cache.read(|view| Predecessor::of(view, saved.backup.vm)));
+    let new = NewVm::new(vm, purpose).after(predecessor.as_ref());
+    let mut told = recreate(job, (reader, &saved), new, start).await?;
+    told.insert(0, if start { "the VM starts" } else { "the VM stays off" }.to_owned());
+    Ok(told.join("; "))
+}
+
+pub async fn temporary(
+    job: &DiskJob,
+    vm: (VmId, &VmName),
+    (target, backup): (&ShortName, &str),
+) -> Result<String, ApiError> {
+    let (reader, saved) = open(job.backend(), target, backup).await?;
+    let mut told = recreate(job, (reader, &saved), NewVm::new(vm, Purpose::Open), true).await?;
+    told.insert(
+        0,
+        "the VM starts without a network, and is deleted after a day".to_owned(),
+    );
+    Ok(told.join("; "))
+}
+
+/// The VM of the test is deleted once the job has ended, however it ends.
+pub async fn test(job: &DiskJob, vm: VmId, target: &ShortName) -> Result<String, ApiError> {
+    let backend = job.backend();
+    let failed = |why: String| refused(Code::FailedPrecondition, "NOT_BOOTED", why);
+    let last = backend.cache.read(|view| last_backup(view, vm, target))?;
+    let (reader, saved) = open(backend, target, &last.id).await?;
+    if settings::record_in(&saved)?.spec().agent == AgentPolicy::None {
+        return Err(failed(
+            "the VM has no guest agent, which would show that it boots".to_owned(),
+        ));
+    }
+    let copy = VmId::from_uuid(job.id.as_uuid());
+    let name = VmName::new(format!("backup-test-{}", &points::tag(job.id)[..SHORT_ID]))?;
+    recreate(job, (reader, &saved), NewVm::new((copy, &name), Purpose::Test), true).await?;
+    job.step(format!("boots it as VM {name}, without a network"), 0);
+    let outcome = |view: &ClusterView| {
+        let Some(known) = view.vms.get(&copy) else {
+            return Some(Err(failed(format!("VM {name} was deleted"))));
+        };
+        let (spec, status) = (known.record.as_ref()?.value.spec(), &known.status.as_ref()?.value);
+        match (&status.state, &spec.ready_when) {
+            (ObservedState::Failed { reason }, _) => Some(Err(failed(reason.clone()))),
+            (_, Some(_)) => status.ready_since_ms.map(|_| Ok("it became ready")),
+            (_, None) => (status.agent == AgentHealth::Responding).then_some(Ok("its guest agent answered")),
+        }
+    };
+    let late = || {
+        failed(format!(
+            "its guest agent did not answer, or it was not ready, within {} s",
+            BOOTS_WITHIN.as_secs()
+        ))
+    };
+    let how = timeout(BOOTS_WITHIN, backend.wait_for(outcome))
+        .await
+        .map_err(|_| late())???;
+    let booted = BootedBackup {
+        id: last.id.clone(),
+        created_at_ms: last.created_at_ms,
+        tested_at_ms: wall_ms(),
+    };
+    let note = |state: &mut BackupState| (state.booted, state.test_failure) = (Some(booted.clone()), None);
+    job.commit(|view| Ok(edit_state(view, vm, target, note))).await?;
+    Ok(format!("backup {} boots: {how}", &last.id[..SHORT_ID]))
+}

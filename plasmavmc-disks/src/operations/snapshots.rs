@@ -1,0 +1,65 @@
+//! Takes a snapshot, and reverts to one.
+
+use plasmavmc_api::ApiError;
+use plasmavmc_core::points;
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_types::{ShortName, Snapshot, VmId};
+
+use super::DiskJob;
+use super::restore::replace_disks;
+
+pub async fn take(job: &DiskJob, vm: VmId, name: &ShortName, description: &str) -> Result<String, ApiError> {
+    job.step("seals its disks", 0);
+    let sealed = job.disks.seal(vm, job.id, true).await?;
+    let snapshot = Snapshot {
+        name: name.clone(),
+        description: description.to_owned(),
+        job: job.id,
+        created_at_ms: sealed.at_ms,
+        consistency: sealed.consistency,
+        volumes: sealed
+            .disks
+            .values()
+            .filter_map(|sealed| sealed.disk.own_volume())
+            .collect(),
+        on_replicas: sealed.on_replicas,
+        hosts: [job.backend().host].into(),
+    };
+    let add = |view: &ClusterView| {
+        // A migration that has begun since may not have taken the new layers along.
+        let home = job.disks.at_home(view, vm)?;
+        Ok(home.edit(|points| points.snapshots.push(snapshot.clone())))
+    };
+    job.commit(add).await?;
+    let mut told = vec![sealed.consistency.sentence().to_owned()];
+    if sealed.spec.is_replicated() && !sealed.on_replicas {
+        told.push("no replica was in sync, so only this host has the snapshot".to_owned());
+    }
+    let others = sealed
+        .spec
+        .written_disks()
+        .filter(|disk| !sealed.disks.contains_key(disk.name.as_str()));
+    told.extend(others.map(|disk| format!("disk {} is left out", disk.name)));
+    Ok(told.join("; "))
+}
+
+pub async fn revert(job: &DiskJob, vm: VmId, name: &ShortName) -> Result<String, ApiError> {
+    if let Some(replaced) = job.backend().cache.read(|view| points::replaced(view, vm, name)) {
+        job.disks.stage_undo(vm, job.id, &replaced).await?;
+        return replace_disks(job, vm, move |_| Ok(replaced.snapshots.clone())).await;
+    }
+    let (_, snapshot) = job.backend().cache.read(|view| points::find(view, vm, name))?;
+    let newer = job.disks.stage_revert(vm, job.id, &snapshot).await?;
+    // It may be deleted at any time.
+    let name = name.clone();
+    let up_to_it = move |view: &ClusterView| {
+        let mut snapshots = points::of(view, vm).snapshots;
+        snapshots.truncate(points::find(view, vm, &name)?.0 + 1);
+        Ok(snapshots)
+    };
+    let started = replace_disks(job, vm, up_to_it).await?;
+    let newer = newer
+        .iter()
+        .map(|disk| format!("disk {disk} is newer than the snapshot, and stays as it is"));
+    Ok(std::iter::once(started).chain(newer).collect::<Vec<_>>().join("; "))
+}

@@ -1,0 +1,229 @@
+//! Pool ids, which show whether the directory of a pool is the right one.
+//!
+//! ```text
+//!   <pool>/.plasmavmc/pool.json     the id, in the pool itself: visible only while the pool is mounted
+//!   <state>/pool-ids/<pool>         the id that this host expects: written when the pool is first used, or when hosts
+//!                                   that share the pool report its id
+//! ```
+//! If a file system is not mounted, an empty directory remains at its path. Creating disks there would give a VM a
+//! blank disk in place of its data.
+//!
+//! Everything here accesses the pool and may hang with its storage. Must never: create an id in a directory where
+//! another id is expected.
+
+use std::fs::File;
+use std::io::{Read, Write};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use plasmavmc_types::{PoolId, PoolName};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+/// No volume has such a name, because it begins with a dot.
+const DIRECTORY: &str = ".plasmavmc";
+const FILE: &str = "pool.json";
+const MAX_FILE_BYTES: u64 = 4096;
+
+/// Content of the file in a pool. Later versions may add fields.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+struct Identity {
+    id: PoolId,
+}
+
+/// Why a pool counts as absent.
+#[derive(Debug, thiserror::Error)]
+pub enum PoolError {
+    #[error("pool {pool} is not set up on this host")]
+    Unknown { pool: PoolName },
+    #[error("pool {pool} is not there: {} does not exist", directory.display())]
+    NoDirectory { pool: PoolName, directory: PathBuf },
+    #[error(
+        "pool {pool} is not there: {} {}. Is it mounted? If it is to be this directory from now on, remove {}",
+        directory.display(),
+        found.map_or_else(|| "is not marked as a pool".to_owned(), |found| format!("is another pool ({found})")),
+        memory.display()
+    )]
+    Another {
+        pool: PoolName,
+        directory: PathBuf,
+        found: Option<PoolId>,
+        memory: PathBuf,
+    },
+    #[error("pool {pool} is not there: cannot look at {}", path.display())]
+    Io {
+        pool: PoolName,
+        path: PathBuf,
+        source: io::Error,
+    },
+}
+
+/// The pool ids that this host expects.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Memory {
+    directory: PathBuf,
+}
+
+impl Memory {
+    pub fn in_state(state: &Path) -> Self {
+        Self {
+            directory: state.join("pool-ids"),
+        }
+    }
+
+    fn path(&self, pool: &PoolName) -> PathBuf {
+        self.directory.join(pool.as_str())
+    }
+
+    /// `None` if there is no file, or it holds no valid id.
+    fn expected(&self, pool: &PoolName) -> Option<PoolId> {
+        fs::read_to_string(self.path(pool)).ok()?.trim().parse().ok()
+    }
+
+    /// Stores the id of a pool, and replaces any earlier one.
+    pub fn learn(&self, pool: &PoolName, id: PoolId) -> io::Result<()> {
+        if self.expected(pool) == Some(id) {
+            return Ok(());
+        }
+        fs::create_dir_all(&self.directory)?;
+        replace_synced(&self.path(pool), id.to_string().as_bytes())
+    }
+
+    /// Checks that the directory of a pool is the expected one, and returns its id. A pool that was never used may have
+    /// none.
+    pub fn check(&self, pool: &PoolName, directory: &Path) -> Result<Option<PoolId>, PoolError> {
+        if !directory.is_dir() {
+            let (pool, directory) = (pool.clone(), directory.to_owned());
+            return Err(PoolError::NoDirectory { pool, directory });
+        }
+        let found = read(directory).map_err(failed(pool, directory))?;
+        match self.expected(pool) {
+            Some(expected) if found != Some(expected) => Err(PoolError::Another {
+                pool: pool.clone(),
+                directory: directory.to_owned(),
+                found,
+                memory: self.path(pool),
+            }),
+            _ => Ok(found),
+        }
+    }
+
+    /// Like [`Self::check`], for a pool that is about to be used: creates an id if the pool has none, and stores it on
+    /// this host.
+    pub fn settle(&self, pool: &PoolName, directory: &Path) -> Result<PoolId, PoolError> {
+        let id = match self.check(pool, directory)? {
+            Some(id) => id,
+            None => mark(directory).map_err(failed(pool, directory))?,
+        };
+        self.learn(pool, id).map_err(failed(pool, &self.directory))?;
+        Ok(id)
+    }
+}
+
+/// Replaces a file durably, or not at all.
+pub fn replace_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let unfinished = path.with_file_name(format!(".{}", Uuid::new_v4()));
+    let written = write_synced(&unfinished, bytes).and_then(|()| fs::rename(&unfinished, path));
+    if written.is_err() {
+        // A leftover temporary file does no harm.
+        let _ = fs::remove_file(&unfinished);
+    }
+    written?;
+    path.parent()
+        .map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+}
+
+fn read(directory: &Path) -> io::Result<Option<PoolId>> {
+    let file = match File::open(directory.join(DIRECTORY).join(FILE)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        opened => opened?,
+    };
+    let mut bytes = Vec::new();
+    file.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
+    let identity: Identity = serde_json::from_slice(&bytes)?;
+    Ok(Some(identity.id))
+}
+
+/// Creates an id in the directory. Hosts that do this at the same time get the same id.
+fn mark(directory: &Path) -> io::Result<PoolId> {
+    let marks = directory.join(DIRECTORY);
+    fs::create_dir_all(&marks)?;
+    let id = PoolId::from_uuid(Uuid::new_v4());
+    let (path, unfinished) = (marks.join(FILE), marks.join(format!(".{id}")));
+    write_synced(&unfinished, &serde_json::to_vec(&Identity { id })?)?;
+    let linked = match fs::hard_link(&unfinished, &path) {
+        // Not every file system has hard links; only pools that hosts share need them.
+        Err(error)
+            if matches!(
+                error.kind(),
+                io::ErrorKind::PermissionDenied | io::ErrorKind::Unsupported
+            ) =>
+        {
+            fs::rename(&unfinished, &path)
+        }
+        linked => linked,
+    };
+    let _ = fs::remove_file(&unfinished);
+    match linked {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+        _ => File::open(&marks)?.sync_all()?,
+    }
+    read(directory)?.ok_or_else(|| io::ErrorKind::NotFound.into())
+}
+
+fn write_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut file = File::create_new(path)?;
+    file.write_all(bytes)?;
+    file.sync_all()
+}
+
+fn failed(pool: &PoolName, path: &Path) -> impl FnOnce(io::Error) -> PoolError {
+    let (pool, path) = (pool.clone(), path.to_owned());
+    move |source| PoolError::Io { pool, path, source }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pool_that_is_not_mounted_is_not_there() {
+        let place = tempfile::tempdir().unwrap();
+        let (mounted, bare, other) = (place.path().join("a"), place.path().join("b"), place.path().join("c"));
+        for directory in [&mounted, &bare, &other] {
+            fs::create_dir(directory).unwrap();
+        }
+        let memory = Memory::in_state(place.path());
+        let pool = PoolName::new("nas").unwrap();
+        let says = |directory: &Path, words: &str| {
+            let error = memory.check(&pool, directory).unwrap_err().to_string();
+            assert!(error.contains(words), "{error}");
+        };
+        // A pool that was never used may be any directory.
+        assert_eq!(memory.check(&pool, &bare).unwrap(), None);
+        says(&place.path().join("gone"), "does not exist");
+
+        let id = memory.settle(&pool, &mounted).unwrap();
+        assert_eq!(memory.settle(&pool, &mounted).unwrap(), id);
+        assert_eq!(memory.check(&pool, &mounted).unwrap(), Some(id));
+        says(&bare, "is not marked as a pool. Is it mounted?");
+        assert!(memory.settle(&pool, &bare).is_err());
+        assert_eq!(fs::read_dir(&bare).unwrap().count(), 0);
+
+        // Another host has the pool mounted, and this one never had.
+        let newcomer = Memory::in_state(&place.path().join("newcomer"));
+        newcomer.learn(&pool, id).unwrap();
+        assert!(newcomer.check(&pool, &bare).is_err());
+        assert_eq!(newcomer.settle(&pool, &mounted).unwrap(), id);
+
+        newcomer.learn(&pool, mark(&other).unwrap()).unwrap();
+        assert!(
+            newcomer
+                .check(&pool, &mounted)
+                .unwrap_err()
+                .to_string()
+                .contains("is another pool")
+        );
+        assert!(newcomer.check(&pool, &other).is_ok());
+    }
+}

@@ -1,0 +1,458 @@
+//! Where the volumes of a pool are on this host.
+//!
+//! ```text
+//!   <pool>/debian              an image: people put it there, VMs only read it, and disks are clones of it
+//!   <pool>/web-disk0.<vm id>   a volume that was created for one VM, and that no other VM can name
+//! ```
+//! Must never: let a volume's name lead out of its pool (a [`plasmavmc_types::ShortName`] has no slash and no dot, and
+//! symbolic links are refused); use a pool whose file system is not mounted.
+
+pub mod identity;
+pub mod storage;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use plasmavmc_kvm::argv::{Medium, PlacedImage};
+use plasmavmc_kvm::image::layers;
+use plasmavmc_kvm::refused::{Reason, Refused};
+use plasmavmc_store::chain::chain;
+use plasmavmc_types::{DiskLocation, PoolId, PoolName, PoolPlace, VmId, VmSpec, Volume};
+
+use crate::pools::identity::{Memory, PoolError};
+use crate::pools::storage::Place;
+
+/// A pool of this host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Pool {
+    pub directory: PathBuf,
+    /// The same directory on every host that has a pool of this name.
+    pub is_shared: bool,
+}
+
+/// The pools of this host.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Pools {
+    pools: BTreeMap<PoolName, Pool>,
+    memory: Memory,
+}
+
+/// Result of a check of the pools.
+#[derive(Debug, Default)]
+pub struct Present {
+    /// Available pools. A pool that is missing or not mounted is not offered.
+    pub pools: Vec<PoolName>,
+    /// The ids of those pools that are shared with other hosts.
+    pub ids: BTreeMap<PoolName, PoolId>,
+    /// Their directories and free space.
+    pub places: BTreeMap<PoolName, PoolPlace>,
+    /// Why other pools are not available.
+    pub warnings: Vec<String>,
+}
+
+impl Present {
+    pub fn add(&mut self, other: Self) {
+        self.pools.extend(other.pools);
+        self.ids.extend(other.ids);
+        self.places.extend(other.places);
+        self.warnings.extend(other.warnings);
+    }
+}
+
+impl Pools {
+    pub fn new(pools: BTreeMap<PoolName, Pool>, state: &Path) -> Self {
+        let memory = Memory::in_state(state);
+        Self { pools, memory }
+    }
+
+    /// Checks which pools are available. `shared` are the pools in which other hosts were seen, and `told` the ids that
+    /// other hosts report for their shared pools. Accesses the pools, so it may hang with their storage.
+    pub fn present(&self, shared: &BTreeSet<PoolName>, told: &BTreeMap<PoolName, PoolId>) -> Present {
+        let mut present = Present::default();
+        for (name, pool) in &self.pools {
+            if let Some(id) = told.get(name).filter(|_| pool.is_shared)
+                && let Err(error) = self.memory.learn(name, *id)
+            {
+                tracing::warn!(pool = %name, %error, "which pool it is cannot be remembered");
+            }
+            let looked = match shared.contains(name) {
+                true => self.memory.settle(name, &pool.directory).map(Some),
+                false => self.memory.check(name, &pool.directory),
+            };
+            match looked {
+                Ok(id) => {
+                    present.pools.push(name.clone());
+                    present
+                        .places
+                        .extend(report_of(pool).map(|place| (name.clone(), place)));
+                    let id = id.filter(|_| shared.contains(name));
+                    present.ids.extend(id.map(|id| (name.clone(), id)));
+                }
+                Err(error) => present.warnings.push(chain(&error)),
+            }
+        }
+        present
+    }
+
+    fn find(&self, pool: &PoolName) -> Result<&Pool, PoolError> {
+        let unknown = || PoolError::Unknown { pool: pool.clone() };
+        self.pools.get(pool).ok_or_else(unknown)
+    }
+
+    /// The directory of a pool that is mounted. May hang with its storage.
+    pub fn mounted(&self, pool: &PoolName) -> Result<&Path, PoolError> {
+        let directory = self.find(pool)?.directory.as_path();
+        self.memory.check(pool, directory)?;
+        Ok(directory)
+    }
+
+    /// Whether a pool of this host is mounted. May hang with its storage.
+    pub fn is_there(&self, pool: &PoolName) -> bool {
+        self.mounted(pool).is_ok()
+    }
+
+    /// Checks that all pools that a VM names are mounted. May hang with their storage.
+    pub fn check(&self, spec: &VmSpec) -> Result<(), PoolError> {
+        for name in spec.pools() {
+            self.memory.check(name, &self.find(name)?.directory)?;
+        }
+        Ok(())
+    }
+
+    /// Prepares a pool for use: creates its id if it has none. May hang with its storage.
+    pub fn settle(&self, pool: &PoolName) -> Result<(), PoolError> {
+        self.memory.settle(pool, &self.find(pool)?.directory).map(drop)
+    }
+
+    /// Removes the volumes of a deleted VM. If this host no longer has their pool, they stay. May hang with the pools'
+    /// storage.
+    pub fn remove(&self, vm: VmId, volumes: &BTreeSet<Volume>) -> Result<(), PoolError> {
+        let pools: BTreeSet<&PoolName> = volumes.iter().map(|volume| &volume.pool).collect();
+        for name in pools {
+            let Ok(pool) = self.find(name) else {
+                tracing::warn!(pool = %name, %vm, "the disks of a deleted VM stay: this host does not have their pool");
+                continue;
+            };
+            self.memory.check(name, &pool.directory)?;
+            let removed = remove_all(&pool.directory, vm);
+            removed.map_err(|source| PoolError::Io {
+                pool: name.clone(),
+                path: pool.directory.clone(),
+                source,
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Gives a VM the kept volume of a deleted one. If several VMs ask for it, only one gets it, because the file is
+    /// renamed. May hang with the pool's storage.
+    pub fn take_over(&self, volume: &Volume, from: VmId, vm: VmId) -> Result<(), PoolError> {
+        self.settle(&volume.pool)?;
+        let directory = &self.find(&volume.pool)?.directory;
+        let (kept, own) = (
+            directory.join(volume.file_name(from)),
+            directory.join(volume.file_name(vm)),
+        );
+        // An earlier attempt may have renamed it already.
+        let renamed = match own.symlink_metadata() {
+            Ok(_) => Ok(()),
+            Err(_) => layers::rename_volume(&kept, &own, || fs::rename(&kept, &own)),
+        };
+        let synced = renamed.and_then(|()| File::open(directory)?.sync_all());
+        synced.map_err(|source| PoolError::Io {
+            pool: volume.pool.clone(),
+            path: kept,
+            source,
+        })
+    }
+
+    /// The directories of the pools that contain these volumes.
+    pub fn below(&self, volumes: &BTreeSet<Volume>) -> Vec<Place> {
+        let pools: BTreeSet<&PoolName> = volumes.iter().map(|volume| &volume.pool).collect();
+        pools.into_iter().filter_map(|pool| self.place_of(pool)).collect()
+    }
+
+    /// Removes everything that a deleted VM left in any pool: partial disks from crashes, and volumes that it had
+    /// earlier.
+    pub fn sweep(&self, vm: VmId) {
+        for (name, pool) in &self.pools {
+            if let Err(error) = remove_all(&pool.directory, vm) {
+                tracing::debug!(pool = %name, %vm, %error, "nothing of a deleted VM is looked for");
+            }
+        }
+    }
+
+    pub fn directory(&self, pool: &PoolName) -> Option<&Path> {
+        self.pools.get(pool).map(|pool| pool.directory.as_path())
+    }
+
+    /// The directory of a pool, with its name for messages.
+    pub fn place_of(&self, pool: &PoolName) -> Option<Place> {
+        let (directory, name) = (self.directory(pool)?.to_owned(), format!("pool {pool}"));
+        Some(Place { directory, name })
+    }
+
+    /// All pools, with their directories.
+    pub fn places(&self) -> impl Iterator<Item = (&PoolName, Place)> {
+        self.pools
+            .keys()
+            .filter_map(move |name| Some((name, self.place_of(name)?)))
+    }
+
+    /// Each pool separately, with its directory.
+    pub fn one_by_one(&self) -> impl Iterator<Item = (Place, Self)> {
+        self.places().zip(self.pools.values()).map(|((name, place), pool)| {
+            let alone = Self {
+                pools: [(name.clone(), pool.clone())].into(),
+                memory: self.memory.clone(),
+            };
+            (place, alone)
+        })
+    }
+
+    /// Pools that are configured as shared, whether or not the probe has confirmed it.
+    pub fn shared(&self) -> impl Iterator<Item = (&PoolName, &Path)> {
+        let shared = self.pools.iter().filter(|(_, pool)| pool.is_shared);
+        shared.map(|(name, pool)| (name, pool.directory.as_path()))
+    }
+
+    /// The directories of shared pools that hold disks to which the VM writes.
+    pub fn shared_below(&self, spec: &VmSpec) -> Vec<PathBuf> {
+        let is_below = |name: &PoolName| {
+            let mut written = spec.disks.iter().filter(|disk| !disk.read_only);
+            written.any(|disk| matches!(&disk.location, DiskLocation::Volume { pool, .. } if pool == name))
+        };
+        let below = self.shared().filter(|(name, _)| is_below(name));
+        below.map(|(_, directory)| directory.to_owned()).collect()
+    }
+
+    /// Every volume that a VM names, with its path here; `made` are the volumes that were created for it. Volumes in
+    /// unknown pools are left out: the code that needs such a volume reports the error, with the field's name. May hang
+    /// with the pools' storage.
+    pub fn place(&self, vm: VmId, spec: &VmSpec, made: &BTreeSet<Volume>) -> Vec<PlacedImage> {
+        let own = spec.own_volumes();
+        let locations: BTreeSet<&DiskLocation> = spec.locations().collect();
+        let place = |location: &DiskLocation| {
+            let DiskLocation::Volume { pool, volume } = location else {
+                return None;
+            };
+            let directory = &self.pools.get(pool)?.directory;
+            let volume = Volume {
+                pool: pool.clone(),
+                volume: volume.clone(),
+            };
+            // A volume that was created for the VM stays its own, even if the VM only reads it now.
+            let file = match own.contains(&volume) || made.contains(&volume) {
+                true => match kept_from(spec, &volume).filter(|_| !made.contains(&volume)) {
+                    // The file keeps the old VM's id until the volume is taken over.
+                    Some(from) if !directory.join(volume.file_name(vm)).exists() => volume.file_name(from),
+                    _ => volume.file_name(vm),
+                },
+                false => volume.volume.to_string(),
+            };
+            Some(PlacedImage {
+                location: location.clone(),
+                path: directory.join(file),
+                medium: Medium::File,
+                layers: Vec::new(),
+            })
+        };
+        locations.into_iter().filter_map(place).collect()
+    }
+}
+
+fn kept_from(spec: &VmSpec, volume: &Volume) -> Option<VmId> {
+    let disk = spec
+        .disks
+        .iter()
+        .find(|disk| disk.own_volume().as_ref() == Some(volume))?;
+    disk.kept_from
+}
+
+/// Paths that are too long for a heartbeat are not reported.
+fn report_of(pool: &Pool) -> Option<PoolPlace> {
+    let directory = &pool.directory;
+    let found = rustix::fs::statvfs(directory).ok()?;
+    let mb = |blocks: u64| blocks.saturating_mul(found.f_frsize) >> 20;
+    (directory.as_os_str().len() <= 255).then(|| PoolPlace {
+        directory: directory.clone(),
+        free_mb: mb(found.f_bavail),
+        size_mb: mb(found.f_blocks),
+        is_declared_shared: pool.is_shared,
+    })
+}
+
+/// Refuses volumes that are symbolic links. May hang with their storage.
+pub fn links(images: &[PlacedImage]) -> Vec<Refused> {
+    let check = |image: &PlacedImage| {
+        let real = fs::read_link(&image.path).ok()?;
+        let path = image.path.clone();
+        Some(Refused::new(image.location.to_string(), Reason::Link { path, real }))
+    };
+    images.iter().filter_map(check).collect()
+}
+
+/// Removes every file with the id of a VM in its name, including partial ones, and the state of its TPM.
+pub fn remove_all(directory: &Path, vm: VmId) -> io::Result<()> {
+    let mark = format!(".{vm}");
+    let mut is_changed = false;
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        if !entry.file_name().to_string_lossy().contains(&mark) {
+            continue;
+        }
+        let removed = match entry.file_type()?.is_dir() {
+            true => fs::remove_dir_all(entry.path()),
+            false => fs::remove_file(entry.path()),
+        };
+        match removed {
+            // Another host has already removed it.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            removed => removed?,
+        }
+        is_changed = true;
+    }
+    match is_changed {
+        true => File::open(directory)?.sync_all(),
+        false => Ok(()),
+    }
+}
+
+pub fn notes_name(vm: VmId) -> String {
+    format!(".copy.{vm}")
+}
+
+/// The directory with the notes of this host's copy, and with the monitors of its programs.
+pub fn notes_of(pools: &Pools, vm: VmId, spec: &VmSpec) -> Option<PathBuf> {
+    Some(pools.directory(spec.own_pools().first()?)?.join(notes_name(vm)))
+}
+
+#[cfg(test)]
+mod tests {
+    use plasmavmc_types::{BackingImage, Cdrom, Disk, ShortName, VmName, VmSpecFields};
+    use uuid::Uuid;
+
+    use super::*;
+
+    fn volume(pool: &str, volume: &str) -> DiskLocation {
+        DiskLocation::Volume {
+            pool: PoolName::new(pool).unwrap(),
+            volume: ShortName::new(volume).unwrap(),
+        }
+    }
+
+    fn disk(name: &str, pool: &str) -> Disk {
+        Disk::new(ShortName::new(name).unwrap(), volume(pool, name), 8)
+    }
+
+    fn spec(disks: Vec<Disk>) -> VmSpec {
+        let mut fields = VmSpecFields::new(VmName::new("vm").unwrap(), 1, 64);
+        fields.disks = disks;
+        VmSpec::new(fields).unwrap()
+    }
+
+    #[test]
+    fn a_volume_belongs_to_its_vm_and_an_image_to_all() {
+        let place = tempfile::tempdir().unwrap();
+        let name = PoolName::new("default").unwrap();
+        let pool = Pool {
+            directory: place.path().join("pool"),
+            is_shared: false,
+        };
+        let directory = pool.directory.clone();
+        fs::create_dir(&directory).unwrap();
+        let pools = Pools::new(BTreeMap::from([(name, pool)]), place.path());
+        let (one, two) = (VmId::from_uuid(Uuid::from_u128(1)), VmId::from_uuid(Uuid::from_u128(2)));
+        let mut iso = disk("iso", "default");
+        iso.read_only = true;
+        let spec = spec(vec![disk("root", "default"), iso, disk("data", "unknown")]);
+        let files = |vm, made: &BTreeSet<Volume>| {
+            let placed = pools.place(vm, &spec, made).into_iter();
+            let files = placed.map(|image| image.path.strip_prefix(&directory).unwrap().to_owned());
+            files.collect::<Vec<PathBuf>>()
+        };
+        let of = |name: &str, vm| PathBuf::from(format!("{name}.{vm}"));
+        assert_eq!(files(one, &BTreeSet::new()), [PathBuf::from("iso"), of("root", one)]);
+        assert_eq!(files(two, &BTreeSet::new()), [PathBuf::from("iso"), of("root", two)]);
+        let iso = disk("iso", "default").own_volume().unwrap();
+        assert_eq!(files(one, &[iso].into()), [of("iso", one), of("root", one)]);
+
+        // Removing a VM removes its own files, and no others.
+        for file in [of("root", one), of("root", two), "iso".into()] {
+            fs::write(directory.join(file), "").unwrap();
+        }
+        fs::write(directory.join(format!(".old.{one}.partial.3")), "").unwrap();
+        fs::create_dir(directory.join(format!("tpm.{one}.state"))).unwrap();
+        pools.remove(one, &spec.own_volumes()).unwrap();
+        let left = fs::read_dir(&directory).unwrap().flatten();
+        let left: BTreeSet<_> = left.map(|entry| PathBuf::from(entry.file_name())).collect();
+        assert!(
+            left.contains(&of("root", two)) && left.contains(Path::new("iso")),
+            "{left:?}"
+        );
+        assert!(
+            !left
+                .iter()
+                .any(|file| file.to_string_lossy().contains(&one.to_string())),
+            "{left:?}"
+        );
+    }
+
+    #[test]
+    fn a_vm_that_names_the_volume_of_another_one_does_not_reach_its_file() {
+        let place = tempfile::tempdir().unwrap();
+        let directory = place.path().to_owned();
+        let pool = Pool {
+            directory: directory.clone(),
+            is_shared: false,
+        };
+        let pools = Pools::new(
+            BTreeMap::from([(PoolName::new("default").unwrap(), pool)]),
+            place.path(),
+        );
+        let (owner, other) = (VmId::from_uuid(Uuid::from_u128(1)), VmId::from_uuid(Uuid::from_u128(2)));
+        let secret = disk("secret", "default");
+        let file = secret.own_volume().unwrap().file_name(owner);
+        fs::write(directory.join(&file), "").unwrap();
+        // The name of the file itself is no name of a volume.
+        assert!(ShortName::new(file).is_err());
+
+        let read_only = Disk {
+            read_only: true,
+            ..secret.clone()
+        };
+        let mut clone = disk("clone", "default");
+        clone.backing = vec![BackingImage {
+            location: secret.location.clone(),
+            format: clone.format,
+        }];
+        let drive = Cdrom {
+            image: Some(secret.location.clone()),
+            ..Cdrom::empty(ShortName::new("cd0").unwrap())
+        };
+        let with_drive = spec(Vec::new()).edit(|fields| fields.cdroms = vec![drive]).unwrap();
+        let disks = [secret, read_only, clone].map(|disk| spec(vec![disk]));
+        for spec in disks.into_iter().chain([with_drive]) {
+            let placed = pools.place(other, &spec, &BTreeSet::new());
+            let reaches = placed.iter().any(|image| image.path.exists());
+            assert!(!placed.is_empty() && !reaches, "{placed:?}");
+        }
+    }
+
+    #[test]
+    fn claims_lie_in_the_shared_pools_that_a_vm_writes_to() {
+        let pool = |is_shared| Pool {
+            directory: PathBuf::from(if is_shared { "/shared" } else { "/own" }),
+            is_shared,
+        };
+        let names = ["own", "shared", "other", "seed"];
+        let pools = names.map(|name| (PoolName::new(name).unwrap(), pool(name != "own")));
+        let pools = Pools::new(BTreeMap::from(pools), Path::new("/nowhere"));
+        let mut disks = vec![disk("a", "own"), disk("b", "shared"), disk("c", "seed")];
+        disks[2].read_only = true;
+        assert_eq!(pools.shared_below(&spec(disks)), [PathBuf::from("/shared")]);
+        assert_eq!(pools.shared().count(), 3);
+    }
+}

@@ -1,0 +1,404 @@
+//! Replicated disks. For each VM of which this host has a copy, one task, its *keeper*, decides with
+//! [`plasmavmc_core::copies`] and carries out what follows.
+//!
+//! ```text
+//!   keeper   the task: the record, requests, and commits
+//!   files    the files of the copy, and the programs that write them for another host
+//!   owner    on the VM's host: which replicas its QEMU writes to
+//!   fill     brings a replica up to date while the guest runs
+//!   stamps   notices a pool that was restored from a backup
+//! ```
+//! The loop of the VMs still claims, starts and ends QEMU. It asks the keeper before a start, and lets the guest execute
+//! only after the keeper has recorded which copies get its writes.
+//!
+//! Must never: act before the loop of the VMs has said whether there is a QEMU.
+
+mod files;
+mod fill;
+mod keeper;
+mod owner;
+mod stamps;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use chainfire::kv::Kv;
+use parking_lot::Mutex;
+use plasmavmc_core::copies::{Known, record};
+use plasmavmc_core::room;
+use plasmavmc_core::room::{Pools, Room};
+use plasmavmc_core::session::Rights;
+use plasmavmc_core::transaction::Transaction;
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_kvm::copies::{Copies, CopiesError, ReplicaKey};
+use plasmavmc_kvm::machine::{Machine, MachineError};
+use plasmavmc_proto::node::{OpenReplicaRequest, OpenReplicaResponse};
+use plasmavmc_storage::replica::ReplicaError;
+use plasmavmc_store::chain::chain;
+use plasmavmc_store::{Cache, CacheError, WriteError, commit, task};
+use plasmavmc_types::{CopiesEpoch, Disk, HostId, PoolName, VmId, VmSpec};
+use rustls::ClientConfig;
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tonic::Status;
+
+use crate::context::{DiskContext, StorageError};
+use crate::pools::identity::PoolError;
+
+/// How many requests may wait for a keeper, and how many answers for the host that has asked.
+const QUEUE: usize = 8;
+/// The view shows a commit within milliseconds.
+const SEEN_WITHIN: Duration = Duration::from_secs(5);
+/// Before a start, a keeper may have to end the programs of the replica.
+const READY_WITHIN: Duration = Duration::from_secs(40);
+
+/// Why a step has failed. It is tried again.
+#[derive(Debug, thiserror::Error)]
+enum KeeperError {
+    #[error(transparent)]
+    Write(#[from] WriteError),
+    #[error(transparent)]
+    Cache(#[from] CacheError),
+    #[error(transparent)]
+    Qemu(#[from] CopiesError),
+    #[error(transparent)]
+    Machine(#[from] MachineError),
+    #[error(transparent)]
+    Replica(#[from] ReplicaError),
+    #[error(transparent)]
+    Pool(#[from] PoolError),
+    #[error(transparent)]
+    Files(#[from] StorageError),
+    #[error("the disks cannot be read or written")]
+    Io(#[from] io::Error),
+    #[error("this host has no session")]
+    NoSession,
+    #[error("pool {0} is the same directory as on another host: declare it as shared, and use one copy")]
+    SamePool(PoolName),
+    #[error("pool {0} was restored from a backup, or replaced: its copies are given up first")]
+    Restored(PoolName),
+    #[error("pool {0} {1}")]
+    NoRoom(PoolName, String),
+    #[error("its QEMU was not started for a replica: restart the VM once")]
+    NeedsRestart,
+    #[error("{0}")]
+    Peer(String),
+}
+
+impl From<Status> for KeeperError {
+    fn from(status: Status) -> Self {
+        Self::Peer(status.message().to_owned())
+    }
+}
+
+/// What all keepers use.
+#[derive(Debug)]
+pub struct Parts {
+    pub host: HostId,
+    pub kv: Arc<dyn Kv>,
+    pub cache: Cache,
+    pub context: Arc<DiskContext>,
+    pub rights: watch::Receiver<Rights>,
+    pub tls: Arc<ClientConfig>,
+    pub stop: CancellationToken,
+}
+
+impl Parts {
+    /// Returns once the view shows the commit.
+    async fn commit(&self, write: Transaction) -> Result<u64, KeeperError> {
+        let revision = commit(&*self.kv, write).await?.revision;
+        self.cache.reached(revision, SEEN_WITHIN).await?;
+        Ok(revision)
+    }
+
+    fn directory_of(&self, vm: VmId) -> PathBuf {
+        self.context.kvm.vms.join(vm.to_string())
+    }
+
+    /// The user and group that QEMU and the programs of replicas run as.
+    fn user(&self) -> Option<(u32, u32)> {
+        self.context.kvm.run_as.as_ref().map(|user| (user.uid, user.gid))
+    }
+}
+
+/// Whether the VM has a QEMU on this host.
+#[derive(Debug, Clone, Default)]
+pub enum Presence {
+    /// It has not been looked for yet, or could not be taken over.
+    #[default]
+    Unknown,
+    Absent,
+    Present(Machine),
+}
+
+enum Request {
+    /// QEMU is about to be started. The answer says whether with replicated disks, or why it has to wait.
+    Start(oneshot::Sender<Result<bool, String>>),
+    Open(Open),
+}
+
+/// The VM's host wants to write to the copy here.
+struct Open {
+    export: CopiesEpoch,
+    compare: bool,
+    key: ReplicaKey,
+    sizes_mb: BTreeMap<String, u64>,
+    taken_bytes: BTreeMap<String, u64>,
+    answers: mpsc::Sender<Result<OpenReplicaResponse, Status>>,
+}
+
+impl Open {
+    /// The disks of a VM, as large as its QEMU has them.
+    fn disks(&self, spec: &VmSpec) -> Vec<Disk> {
+        let sized = |disk: &Disk| Disk {
+            size_mb: self.sizes_mb.get(disk.name.as_str()).copied().unwrap_or(disk.size_mb),
+            ..disk.clone()
+        };
+        spec.written_disks().map(sized).collect()
+    }
+}
+
+/// What a keeper shares with those who wake it.
+#[derive(Debug, Default)]
+struct Shared {
+    wake: Notify,
+    presence: Mutex<Presence>,
+    /// Why the keeper does not get on, for people.
+    problem: Mutex<Option<String>>,
+}
+
+#[derive(Debug, Clone)]
+struct Handle {
+    /// The keeper ends when this is dropped.
+    requests: mpsc::Sender<Request>,
+    shared: Arc<Shared>,
+}
+
+/// The keepers of this host. Clones share them.
+#[derive(Debug, Clone)]
+pub struct Keepers {
+    parts: Arc<Parts>,
+    stamps: Arc<stamps::Stamps>,
+    handles: Arc<Mutex<BTreeMap<VmId, Handle>>>,
+    tasks: TaskTracker,
+}
+
+impl Keepers {
+    pub fn start(parts: Parts) -> Self {
+        let parts = Arc::new(parts);
+        let keepers = Self {
+            stamps: Arc::new(stamps::Stamps::new(Arc::clone(&parts))),
+            parts,
+            handles: Arc::default(),
+            tasks: TaskTracker::new(),
+        };
+        let stamps = Arc::clone(&keepers.stamps);
+        keepers.spawn(async move { stamps.keep_raising().await });
+        keepers.spawn(files::watch_for_stalls(Arc::clone(&keepers.parts)));
+        keepers
+    }
+
+    fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
+        self.tasks
+            .spawn(task::boxed(self.parts.stop.clone().run_until_cancelled_owned(work)));
+    }
+
+    /// Waits for the tasks, which end with the host agent. The programs of replicas keep running.
+    pub async fn ended(&self) {
+        self.tasks.close();
+        self.tasks.wait().await;
+    }
+
+    /// The VMs that need a keeper on this host, or have one.
+    pub fn vms(&self) -> Vec<VmId> {
+        let mut vms: Vec<VmId> = self.handles.lock().keys().copied().collect();
+        self.parts.cache.read(|view| {
+            let replicated = view.vms.iter().filter(|(_, vm)| vm.copies.is_some());
+            vms.extend(replicated.map(|(id, _)| *id).filter(|id| self.is_needed(view, *id)));
+        });
+        vms
+    }
+
+    /// Ends the programs that an earlier server has left for VMs of which this host no longer has a copy.
+    pub fn end_leftovers(&self) {
+        let keepers = self.clone();
+        self.spawn(async move {
+            let is_needed = |vm| keepers.parts.cache.read(|view| keepers.is_needed(view, vm));
+            if let Err(error) = files::close_all(&keepers.parts, |vm| !is_needed(vm)).await {
+                tracing::warn!(error = %chain(&error), "the program of a replica stays");
+            }
+        });
+    }
+
+    /// Ends the programs of replicas that would grow in a pool that is nearly full. Their guests go on without them.
+    /// Otherwise they would fill the disk of the store, and this host could not even learn that it may delete them.
+    pub fn note_room(&self, pools: &Pools) {
+        let vms: Vec<VmId> = self.handles.lock().keys().copied().collect();
+        let is_short = |vm: &VmId| {
+            let spec = self.parts.cache.read(|view| Known::of(view, *vm)?.spec().cloned());
+            spec.is_some_and(|spec| matches!(room::of_vm(*vm, &spec, pools, false), Room::Short(_)))
+        };
+        let short: Vec<VmId> = vms.into_iter().filter(is_short).collect();
+        if short.is_empty() {
+            return;
+        }
+        let parts = Arc::clone(&self.parts);
+        self.spawn(async move {
+            if let Err(error) = files::close_all(&parts, |vm| short.contains(&vm)).await {
+                tracing::warn!(error = %chain(&error), "the program of a replica stays");
+            }
+        });
+    }
+
+    fn is_needed(&self, view: &ClusterView, vm: VmId) -> bool {
+        let Some(known) = view.vms.get(&vm) else { return false };
+        let is_owner = known
+            .placement
+            .as_ref()
+            .is_some_and(|at| at.value.host == self.parts.host);
+        match &known.copies {
+            Some(copies) => is_owner || copies.value.copies.contains_key(&self.parts.host),
+            None => is_owner && record::is_wanted(known),
+        }
+    }
+
+    /// Something about this VM has changed. Starts, wakes or ends its keeper.
+    pub fn note(&self, vm: VmId, presence: impl FnOnce() -> Presence) {
+        if !self.parts.cache.read(|view| self.is_needed(view, vm)) {
+            self.handles.lock().remove(&vm);
+            return;
+        }
+        let shared = self.handle(vm).shared;
+        *shared.presence.lock() = presence();
+        shared.wake.notify_one();
+    }
+
+    fn handle(&self, vm: VmId) -> Handle {
+        let mut handles = self.handles.lock();
+        let handle = handles.entry(vm).or_insert_with(|| {
+            let (requests, taken) = mpsc::channel(QUEUE);
+            let shared = Arc::<Shared>::default();
+            let keeper = keeper::Keeper::new(
+                Arc::clone(&self.parts),
+                Arc::clone(&self.stamps),
+                vm,
+                Arc::clone(&shared),
+            );
+            self.spawn(keeper.run(taken));
+            Handle { requests, shared }
+        });
+        handle.clone()
+    }
+
+    /// What keeps copies from being in sync, for people.
+    pub fn warnings(&self) -> Vec<String> {
+        let problem = |(vm, handle): (&VmId, &Handle)| Some((*vm, handle.shared.problem.lock().clone()?));
+        let problems: Vec<(VmId, String)> = self.handles.lock().iter().filter_map(problem).collect();
+        let told = |(vm, problem)| {
+            let name = self.parts.cache.read(|view| view.vm_name(vm));
+            format!("the copies of VM {name}: {problem}")
+        };
+        problems.into_iter().map(told).collect()
+    }
+
+    /// Returns once QEMU may open the disks of a VM, and whether they are replicated.
+    pub async fn before_start(&self, vm: VmId, spec: &VmSpec) -> Result<bool, StorageError> {
+        let has_record = |view: &ClusterView| view.vms.get(&vm).is_some_and(|vm| vm.copies.is_some());
+        if !spec.is_replicated() && !self.parts.cache.read(has_record) {
+            return Ok(false);
+        }
+        let (answer, answered) = oneshot::channel();
+        let asked = async {
+            self.handle(vm).requests.send(Request::Start(answer)).await.ok()?;
+            answered.await.ok()
+        };
+        let answer = timeout(READY_WITHIN, asked).await.ok().flatten();
+        let answer = answer.unwrap_or_else(|| Err("they are not ready yet".to_owned()));
+        answer.map_err(StorageError::Copies)
+    }
+
+    /// Lets the QEMU that waits for the memory of a VM mark what its guest will write. The other copies are equal when
+    /// it arrives, so they need only that to join again.
+    pub async fn before_receiving(&self, vm: VmId, spec: &VmSpec) -> Result<(), StorageError> {
+        let others: Vec<CopiesEpoch> = self.parts.cache.read(|view| {
+            let known = Known::of(view, vm);
+            let others = known.iter().flat_map(|known| known.in_set_except(self.parts.host));
+            others.map(|(_, copy)| copy.id).collect()
+        });
+        let track = async |copy: CopiesEpoch| {
+            let copies = Copies::connect(&self.parts.directory_of(vm), spec, self.parts.user()).await?;
+            let tracked = copies.track(&copy.to_string()).await;
+            copies.close().await;
+            tracked
+        };
+        for copy in others {
+            track(copy).await.map_err(|error| StorageError::Copies(chain(&error)))?;
+        }
+        Ok(())
+    }
+
+    /// Returns once no program of a replica has the disks of a VM open that has migrated here.
+    pub async fn before_arrival(&self, vm: VmId) -> Result<(), StorageError> {
+        if self.parts.cache.read(|view| Known::of(view, vm).is_none()) {
+            return Ok(());
+        }
+        let closed = files::close_all(&self.parts, |other| other == vm).await;
+        closed.map_err(|error| StorageError::Copies(chain(&error)))
+    }
+
+    /// The copy that the files of a VM on this host are. If their pool was restored, it counts as known from now on, so
+    /// that they are not given up again once an operator has accepted them.
+    pub async fn find(&self, vm: &str) -> Result<Option<CopiesEpoch>, Status> {
+        let vm: VmId = vm
+            .parse()
+            .map_err(|_| Status::invalid_argument("the id of the VM is malformed"))?;
+        let spec = self.parts.cache.read(|view| Known::of(view, vm)?.spec().cloned());
+        let Some(spec) = spec else { return Ok(None) };
+        let found = async {
+            self.stamps.raise_all(&spec).await?;
+            let files = files::Files::find(&self.parts, vm, spec).await?;
+            files.copy(Vec::new()).await
+        };
+        let found = found.await.map_err(|error| Status::unavailable(chain(&error)))?;
+        Ok(found.filter(|copy| *copy != files::FOREIGN))
+    }
+
+    /// Opens the copy on this host for the QEMU of another one.
+    pub async fn open(
+        &self,
+        request: OpenReplicaRequest,
+    ) -> Result<mpsc::Receiver<Result<OpenReplicaResponse, Status>>, Status> {
+        let (Ok(vm), Ok(key)) = (request.vm.parse(), request.key.try_into()) else {
+            return Err(Status::invalid_argument("the id of the VM or the key is malformed"));
+        };
+        let reached = self.parts.cache.reached(request.revision, SEEN_WITHIN).await;
+        reached.map_err(|error| Status::unavailable(chain(&error)))?;
+        if !self.parts.cache.read(|view| self.is_needed(view, vm)) {
+            return Err(Status::not_found("it has no copy"));
+        }
+        let (answers, answered) = mpsc::channel(QUEUE);
+        let open = Open {
+            export: CopiesEpoch::from_raw(request.export),
+            compare: request.compare,
+            key: ReplicaKey(key),
+            sizes_mb: request.sizes_mb,
+            taken_bytes: request.taken_bytes,
+            answers,
+        };
+        let sent = self.handle(vm).requests.try_send(Request::Open(open));
+        sent.map_err(|_| Status::unavailable("it is busy with this copy"))?;
+        Ok(answered)
+    }
+}
+
+/// Does work that may hang with a pool on a thread of its own.
+async fn on_disk<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, KeeperError> + Send + 'static,
+) -> Result<T, KeeperError> {
+    tokio::task::spawn_blocking(work).await.map_err(io::Error::from)?
+}

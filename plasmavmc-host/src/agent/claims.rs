@@ -1,0 +1,262 @@
+//! Claim files beside the disks of a leased VM. They record which host starts it, and under which incarnation.
+//!
+//! ```text
+//!   <pool>/<vm>.claims/7       {host, instance, boot}: written under a temporary name, synced, then linked
+//!                     /8       the highest number wins; claims are never overwritten
+//! ```
+//! A host that is cut off from the cluster may still reach its storage. If a VM that it holds frozen was started
+//! elsewhere, its guard finds a higher number there. This proves that the frozen QEMU may be killed, which releases the
+//! locks of the disks. So a host claims a VM before it touches any disk: it has to wait for those locks, and without
+//! the claim it could wait forever.
+//!
+//! Must never: start a VM below the highest number; overwrite a claim; accept another host's claim as ours, or a
+//! partial file as a claim (a claim gets its final name only when it is complete and synced, so a crash leaves no
+//! partial claim).
+
+use std::collections::BTreeSet;
+use std::fs::{File, OpenOptions};
+use std::io::{Read, Write};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use plasmavmc_guard::claims::parse;
+use plasmavmc_types::{BootId, HostId, Incarnation, InstanceNonce, VmId};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::instance::Instance;
+
+/// Number of older claims to keep, for people who investigate what happened.
+const KEPT: usize = 3;
+const MAX_CLAIM_BYTES: u64 = 4096;
+/// Suffix of an incomplete claim: `7.<unique>.new`. Readers do not parse it as a number.
+const UNFINISHED: &str = "new";
+
+/// The host and the instance that create the claims.
+#[derive(Debug)]
+pub struct Claimant {
+    pub host: HostId,
+    pub instance: Instance,
+}
+
+/// Content of a claim file. Later versions may add fields.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Claim {
+    host: HostId,
+    instance: InstanceNonce,
+    boot_id: BootId,
+}
+
+/// Why a VM cannot be claimed.
+#[derive(Debug, thiserror::Error)]
+pub enum ClaimError {
+    /// The VM was placed on another host since. Usually this host has not received that update yet, and the error goes
+    /// away.
+    #[error(
+        "{} holds a claim of incarnation {higher}, and this is incarnation {own}: it was started elsewhere since. If \
+         the cluster was restored from a backup and nothing runs it, remove that file",
+        directory.display()
+    )]
+    Superseded {
+        directory: PathBuf,
+        own: Incarnation,
+        higher: Incarnation,
+    },
+    /// Each incarnation is given to one host, once, so this error does not go away by itself.
+    #[error(
+        "{} is the claim of {holder}, and not of this instance of this host: the number was given twice. Make sure \
+         that nothing runs it there, then remove that file",
+        path.display()
+    )]
+    Anothers { path: PathBuf, holder: String },
+    #[error("cannot {what} {}", path.display())]
+    Io {
+        what: &'static str,
+        path: PathBuf,
+        source: io::Error,
+    },
+}
+
+impl ClaimError {
+    /// Whether a retry with nothing changed would fail in the same way.
+    pub fn is_final(&self) -> bool {
+        matches!(self, Self::Anothers { .. })
+    }
+}
+
+/// The directories that hold the claims of a VM in these pools. May hang with their storage.
+pub fn directories(pools: &[PathBuf], vm: VmId) -> Result<Vec<String>, ClaimError> {
+    // Two pools may be the same directory.
+    let mut directories = BTreeSet::new();
+    for pool in pools {
+        let pool = fs::canonicalize(pool).map_err(failed("find", pool))?;
+        directories.insert(directory_of(&pool, vm));
+    }
+    let text = |directory: PathBuf| {
+        let text = directory.to_str().map(str::to_owned);
+        text.ok_or_else(|| failed("name", &directory)(io::ErrorKind::InvalidFilename.into()))
+    };
+    directories.into_iter().map(text).collect()
+}
+
+impl Claimant {
+    /// Claims a VM in these pools, and returns the directories that hold the claims. Accesses the pools, so it may hang
+    /// with their storage.
+    pub fn claim(&self, pools: &[PathBuf], vm: VmId, own: Incarnation) -> Result<Vec<String>, ClaimError> {
+        let directories = directories(pools, vm)?;
+        for directory in &directories {
+            self.claim_in(Path::new(directory), own)?;
+        }
+        Ok(directories)
+    }
+
+    fn claim_in(&self, directory: &Path, own: Incarnation) -> Result<(), ClaimError> {
+        match fs::create_dir(directory) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(failed("make", directory)(error)),
+            // Syncs an existing directory too: the process that created it may have crashed before its sync.
+            _ => sync(directory.parent().unwrap_or(Path::new("/")))?,
+        }
+        refuse_below(directory, own)?;
+        let path = directory.join(own.to_string());
+        let is_made = self.make(directory, &path, own)?;
+        sync(directory)?;
+        if !is_made {
+            self.recognise(&path)?;
+        }
+        // Another host may have created a higher claim meanwhile.
+        refuse_below(directory, own)?;
+        tidy(directory, own);
+        Ok(())
+    }
+
+    /// Returns whether this call created the claim. If not, there already was one.
+    fn make(&self, directory: &Path, path: &Path, own: Incarnation) -> Result<bool, ClaimError> {
+        let claim = Claim {
+            host: self.host,
+            instance: self.instance.life.nonce,
+            boot_id: self.instance.life.boot_id,
+        };
+        let unfinished = directory.join(format!("{own}.{}.{UNFINISHED}", Uuid::new_v4()));
+        let write = || -> io::Result<()> {
+            let mut file = OpenOptions::new().write(true).create_new(true).open(&unfinished)?;
+            file.write_all(&serde_json::to_vec(&claim)?)?;
+            file.sync_all()
+        };
+        let linked = match write() {
+            Err(source) => Err(failed("write", &unfinished)(source)),
+            Ok(()) => match fs::hard_link(&unfinished, path) {
+                Ok(()) => Ok(true),
+                // The claim exists, or a storage server answered a repeated request. The caller checks its content
+                // either way.
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
+                Err(source) => Err(failed("make", path)(source)),
+            },
+        };
+        // If this fails, `tidy` removes the file later.
+        let _ = fs::remove_file(&unfinished);
+        linked
+    }
+
+    /// Checks that an existing claim is ours: from this instance, or from an earlier boot of this machine.
+    fn recognise(&self, path: &Path) -> Result<(), ClaimError> {
+        let mut bytes = Vec::new();
+        let file = File::open(path).map_err(failed("open", path))?;
+        file.take(MAX_CLAIM_BYTES)
+            .read_to_end(&mut bytes)
+            .map_err(failed("read", path))?;
+        let anothers = |holder: String| {
+            let path = path.to_owned();
+            Err(ClaimError::Anothers { path, holder })
+        };
+        let Ok(claim) = serde_json::from_slice::<Claim>(&bytes) else {
+            return anothers("nobody knows whom (it cannot be read)".to_owned());
+        };
+        let life = &self.instance.life;
+        let is_this_life = claim.instance == life.nonce && claim.boot_id == life.boot_id;
+        if claim.host == self.host && (is_this_life || self.instance.outlived(claim.instance, claim.boot_id)) {
+            return Ok(());
+        }
+        anothers(format!("host {}, instance {}", claim.host, claim.instance))
+    }
+}
+
+/// Removes the claims of a deleted VM. May hang with the pool's storage.
+pub fn forget(pool: &Path, vm: VmId) -> io::Result<()> {
+    match fs::remove_dir_all(directory_of(pool, vm)) {
+        // Every host of the cluster does this, so the directory may be gone already.
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// No volume has such a name, because a [`plasmavmc_types::ShortName`] contains no dot.
+fn directory_of(pool: &Path, vm: VmId) -> PathBuf {
+    pool.join(format!("{vm}.claims"))
+}
+
+fn refuse_below(directory: &Path, own: Incarnation) -> Result<(), ClaimError> {
+    let highest = numbers(directory).map_err(failed("list", directory))?.pop_last();
+    match highest.map(Incarnation::from_raw).filter(|highest| *highest > own) {
+        Some(higher) => Err(ClaimError::Superseded {
+            directory: directory.to_owned(),
+            own,
+            higher,
+        }),
+        None => Ok(()),
+    }
+}
+
+/// The numbers of all claims, parsed in the same way as by the guard.
+fn numbers(directory: &Path) -> io::Result<BTreeSet<u64>> {
+    let mut numbers = BTreeSet::new();
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        if let Some(number) = entry.file_name().to_str().and_then(parse)
+            && entry.file_type()?.is_file()
+        {
+            numbers.insert(number);
+        }
+    }
+    Ok(numbers)
+}
+
+/// Removes old claims, and incomplete files that crashes left behind. Our own claim exists by now, so no incomplete
+/// file up to its number can still become a valid claim. Files that cannot be removed do no harm.
+fn tidy(directory: &Path, own: Incarnation) {
+    let Ok(mut below) = numbers(directory) else { return };
+    below.retain(|number| *number < own.get());
+    let surplus = below.len().saturating_sub(KEPT);
+    let old = below
+        .iter()
+        .take(surplus)
+        .map(|number| directory.join(number.to_string()));
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    let unfinished = entries.filter(|entry| {
+        let name = entry.file_name();
+        let number = name.to_str().and_then(unfinished_number);
+        number.is_some_and(|number| number <= own.get())
+    });
+    for path in old.chain(unfinished.map(|entry| entry.path())) {
+        if let Err(error) = fs::remove_file(&path) {
+            tracing::debug!(file = %path.display(), %error, "an old claim stays");
+        }
+    }
+}
+
+fn unfinished_number(name: &str) -> Option<u64> {
+    let (number, rest) = name.split_once('.')?;
+    rest.ends_with(UNFINISHED).then(|| parse(number))?
+}
+
+fn sync(directory: &Path) -> Result<(), ClaimError> {
+    let synced = File::open(directory).and_then(|open| open.sync_all());
+    synced.map_err(failed("sync", directory))
+}
+
+fn failed(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> ClaimError {
+    let path = path.to_owned();
+    move |source| ClaimError::Io { what, path, source }
+}
+
+#[cfg(test)]
+mod tests;

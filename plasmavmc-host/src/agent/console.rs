@@ -1,0 +1,186 @@
+//! The serial consoles of the VMs on this host, for clients that read or type, their screens, and what their guests
+//! report.
+//!
+//! A slow reader delays nobody: each reader has its own position in the scroll-back buffer, and [`Watched::Missed`]
+//! reports how much output it missed.
+//!
+//! Must never: keep a console open that its machine has released.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use plasmavmc_disks::context::Machines;
+use plasmavmc_kvm::channel::{SendError, SocketError, Watched, Watcher};
+use plasmavmc_kvm::guest::Health;
+use plasmavmc_kvm::machine::Machine;
+use plasmavmc_kvm::telemetry::Telemetry;
+use plasmavmc_store::task;
+use plasmavmc_types::VmId;
+use tokio::net::UnixStream;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+/// Timeout for guests that do not read their console.
+const TYPE_WITHIN: Duration = Duration::from_secs(5);
+const SAMPLE_EVERY: Duration = Duration::from_secs(5);
+
+#[derive(Debug, thiserror::Error)]
+pub enum ConsoleError {
+    #[error("no QEMU of it runs on its host now")]
+    NotHere { vm: VmId },
+    #[error("the console of VM {vm} has ended: its QEMU is gone")]
+    Ended { vm: VmId },
+    #[error("nothing could be typed into the console of VM {vm}")]
+    Send {
+        vm: VmId,
+        #[source]
+        source: SendError,
+    },
+    #[error("it has no screen; set its display to vnc, and restart it")]
+    NoScreen { vm: VmId },
+    #[error("its screen does not answer")]
+    Screen(#[source] SocketError),
+}
+
+/// The consoles of this host's machines. Clones share the same state.
+#[derive(Debug, Clone, Default)]
+pub struct ConsoleHub {
+    pub(super) machines: Machines,
+    /// What the last check of a guest has found, if its agent answered.
+    checks: Arc<Mutex<BTreeMap<VmId, Health>>>,
+}
+
+impl ConsoleHub {
+    pub(super) fn add(&self, vm: VmId, machine: Machine) {
+        self.machines.lock().insert(vm, machine);
+    }
+
+    pub(super) fn remove(&self, vm: VmId) {
+        self.machines.lock().remove(&vm);
+        self.checks.lock().remove(&vm);
+    }
+
+    pub(super) fn clear(&self) {
+        self.machines.lock().clear();
+        self.checks.lock().clear();
+    }
+
+    /// The machine of a VM on this host.
+    pub fn machine(&self, vm: VmId) -> Result<Machine, ConsoleError> {
+        self.machines
+            .lock()
+            .get(&vm)
+            .cloned()
+            .ok_or(ConsoleError::NotHere { vm })
+    }
+
+    pub fn note_check(&self, vm: VmId, health: &Health) {
+        let machines = self.machines.lock();
+        if health.is_answer() && machines.contains_key(&vm) {
+            self.checks.lock().insert(vm, health.clone());
+        }
+    }
+
+    pub fn last_check(&self, vm: VmId) -> Option<Health> {
+        self.checks.lock().get(&vm).cloned()
+    }
+
+    /// Attaches to the console of a VM on this host. The buffered output comes first, then new output.
+    pub fn attach(&self, vm: VmId) -> Result<Attached, ConsoleError> {
+        let machines = self.machines.lock();
+        let machine = machines.get(&vm).ok_or(ConsoleError::NotHere { vm })?;
+        Ok(Attached {
+            watcher: machine.channels().console.watch(),
+            keyboard: Keyboard {
+                vm,
+                hub: self.clone(),
+                attempt: machine.key().attempt,
+            },
+        })
+    }
+
+    /// What the guest of a VM on this host reports; `None` if it has reported nothing.
+    pub fn telemetry<T>(&self, vm: VmId, read: impl FnOnce(&Telemetry) -> Option<T>) -> Option<T> {
+        let machine = self.machines.lock().get(&vm).cloned()?;
+        read(&machine.channels().telemetry)
+    }
+
+    /// Consoles with a task that notes what each QEMU uses, until `stop`.
+    pub(super) fn sampling(stop: CancellationToken) -> Self {
+        let hub = Self::default();
+        task::spawn(hub.clone().sample(stop));
+        hub
+    }
+
+    async fn sample(self, stop: CancellationToken) {
+        while stop.run_until_cancelled(sleep(SAMPLE_EVERY)).await.is_some() {
+            let machines: Vec<Machine> = self.machines.lock().values().cloned().collect();
+            // The kernel may block a reader while a process changes its memory map.
+            let sampled = spawn_blocking(move || {
+                for machine in machines {
+                    let state = machine.state().borrow().clone();
+                    let telemetry = &machine.channels().telemetry;
+                    telemetry.sample(state.pid, state.spec.vcpus, state.spec.memory_mb);
+                }
+            });
+            stop.run_until_cancelled(sampled).await;
+        }
+    }
+
+    /// The VMs that run on this host.
+    pub fn vms(&self) -> Vec<VmId> {
+        self.machines.lock().keys().copied().collect()
+    }
+
+    /// Connects to the screen of a VM on this host, which is a VNC server.
+    pub fn screen(&self, vm: VmId) -> Result<UnixStream, ConsoleError> {
+        let connected = self.machine(vm)?.screen();
+        connected.map_err(|error| match error {
+            SocketError::Missing { .. } => ConsoleError::NoScreen { vm },
+            error => ConsoleError::Screen(error),
+        })
+    }
+}
+
+/// A client of a console, which reads and may type.
+#[derive(Debug)]
+pub struct Attached {
+    watcher: Watcher,
+    keyboard: Keyboard,
+}
+
+impl Attached {
+    /// The next output; `None` once the console has ended. Cancel-safe.
+    pub async fn next(&mut self) -> Option<Watched> {
+        self.watcher.next().await
+    }
+
+    /// A handle to type with, independent of reading.
+    pub fn keyboard(&self) -> Keyboard {
+        self.keyboard.clone()
+    }
+}
+
+/// Types into the console of one start of a VM.
+#[derive(Debug, Clone)]
+pub struct Keyboard {
+    vm: VmId,
+    hub: ConsoleHub,
+    attempt: plasmavmc_types::AttemptId,
+}
+
+impl Keyboard {
+    /// Returns when QEMU has received the bytes, or an error if it has not.
+    pub async fn send(&self, bytes: Vec<u8>) -> Result<(), ConsoleError> {
+        let vm = self.vm;
+        let machine = self.hub.machines.lock().get(&vm).cloned();
+        // Input for one start of the guest must not reach the next one.
+        let machine = machine.filter(|machine| machine.key().attempt == self.attempt);
+        let machine = machine.ok_or(ConsoleError::Ended { vm })?;
+        let sent = machine.channels().console.write(bytes, TYPE_WITHIN).await;
+        sent.map_err(|source| ConsoleError::Send { vm, source })
+    }
+}

@@ -1,0 +1,107 @@
+//! Gives guests the plasmavmc-agent of this host: by itself to those that cloud-init sets up, and to any guest on
+//! request.
+//!
+//! Must never: run two installations in one guest at the same time, or keep the host busy with hundreds of them after
+//! an upgrade.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use plasmavmc_kvm::guest::{InstallError, Installed, install};
+use plasmavmc_kvm::machine::Machine;
+use plasmavmc_store::chain::chain;
+use plasmavmc_types::VmId;
+use tokio::sync::watch;
+
+/// How many guests are served at the same time.
+const AT_ONCE: usize = 4;
+
+/// Clones share the installations that are in progress.
+#[derive(Debug, Clone, Default)]
+pub struct Installer {
+    /// `None`: this host installs nothing.
+    program: Option<PathBuf>,
+    busy: Arc<watch::Sender<BTreeSet<VmId>>>,
+}
+
+/// The right to install in one guest, until it is dropped.
+struct Turn<'a> {
+    busy: &'a watch::Sender<BTreeSet<VmId>>,
+    vm: VmId,
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        self.busy.send_if_modified(|busy| busy.remove(&self.vm));
+    }
+}
+
+impl Installer {
+    pub fn new(program: Option<PathBuf>) -> Self {
+        let busy = Arc::default();
+        Self { program, busy }
+    }
+
+    /// Makes sure that a guest runs the program of this host.
+    pub async fn ensure(&self, vm: VmId, machine: &Machine) -> Result<Installed, InstallError> {
+        let Some(program) = &self.program else {
+            return Ok(Installed::Skipped(
+                "its host does not have the program that the setting guest_agent names",
+            ));
+        };
+        let _turn = self.turn(vm).await;
+        let outcome = install(machine, program).await;
+        match &outcome {
+            Ok(installed) => tracing::info!(%vm, ?installed, "plasmavmc-agent in the guest"),
+            Err(error) => tracing::warn!(%vm, error = chain(error), "plasmavmc-agent is not installed in the guest"),
+        }
+        outcome
+    }
+
+    /// Calls [`Self::ensure`] once in each boot of a guest, when `is_set_up` says that cloud-init has ended. Before
+    /// that, the user data of the VM may still mask the service.
+    pub async fn follow(&self, vm: VmId, machine: &Machine, mut is_set_up: watch::Receiver<bool>) {
+        while is_set_up.wait_for(|is_set_up| *is_set_up).await.is_ok() {
+            // A failure is logged, and 'guest ensure' shows it. The next boot tries again.
+            let _ = self.ensure(vm, machine).await;
+            if is_set_up.wait_for(|is_set_up| !*is_set_up).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn turn(&self, vm: VmId) -> Turn<'_> {
+        let mut changes = self.busy.subscribe();
+        while !self
+            .busy
+            .send_if_modified(|busy| busy.len() < AT_ONCE && busy.insert(vm))
+        {
+            // The sender lives as long as this value.
+            let _ = changes.changed().await;
+        }
+        Turn { busy: &self.busy, vm }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use plasmavmc_store::samples::vm_id as vm;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_guest_waits_for_its_own_installation_and_for_a_free_place() {
+        let installer = Installer::default();
+        let mut turns = vec![installer.turn(vm(1)).await];
+        assert!(installer.turn(vm(1)).now_or_never().is_none());
+        for number in 2..=4 {
+            turns.push(installer.turn(vm(number)).await);
+        }
+        let mut fifth = Box::pin(installer.turn(vm(5)));
+        assert!((&mut fifth).now_or_never().is_none());
+        turns.pop();
+        assert!(fifth.now_or_never().is_some());
+    }
+}

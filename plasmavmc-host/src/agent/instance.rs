@@ -1,0 +1,212 @@
+//! The instance of this host: one boot of one machine, identified by a nonce.
+//!
+//! The file holds the nonce and the id of the boot in which it was generated. After a reboot, the server generates a
+//! new nonce and keeps the earlier instances in the file, each with the hardware it ran on. So a rebooted host can
+//! prove that an old session was its own, which [`plasmavmc_core::session`] requires. If it cannot, because too much
+//! hardware is new or the file was lost, the operator can declare an instance over.
+//!
+//! Must never happen: two boots, or two machines, with the same nonce.
+
+use std::io;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+use plasmavmc_types::{BootId, InstanceNonce};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::hardware::Hardware;
+
+const MAX_PAST: usize = 32;
+const MAX_FILE_BYTES: u64 = 64 * 1024;
+#[derive(Debug, thiserror::Error)]
+pub enum InstanceError {
+    #[error("cannot {what} {}", path.display())]
+    Io {
+        what: &'static str,
+        path: PathBuf,
+        source: io::Error,
+    },
+    #[error("{} does not name this boot", path.display())]
+    NoBootId { path: PathBuf },
+    #[error("instance {nonce} is this boot of this machine: it is not over")]
+    IsThisOne { nonce: InstanceNonce },
+}
+
+/// One run of a host, from one boot to the next.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Life {
+    pub boot_id: BootId,
+    pub nonce: InstanceNonce,
+    /// Distinguishes this machine from another one with a copy of its disk.
+    pub hardware: Hardware,
+}
+
+/// The current run of this host, and the earlier ones, oldest first.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Instance {
+    pub life: Life,
+    #[serde(default)]
+    pub past: Vec<Life>,
+    /// Instances of this host that the operator declared over: nothing of them runs on any machine.
+    #[serde(default)]
+    pub over: Vec<InstanceNonce>,
+}
+
+impl Instance {
+    /// Whether an earlier boot of this same machine opened the session with this nonce, so that everything it ran ended
+    /// with that boot, or the operator declared the instance over.
+    pub fn outlived(&self, nonce: InstanceNonce, boot_id: BootId) -> bool {
+        if self.over.contains(&nonce) {
+            return true;
+        }
+        let is_it = |life: &&Life| life.nonce == nonce && life.boot_id == boot_id && boot_id != self.life.boot_id;
+        let earlier = self.past.iter().find(is_it);
+        earlier.is_some_and(|life| life.hardware.is_same(&self.life.hardware))
+    }
+
+    /// Loads the instance from the file, or creates a new one if the file is missing or from another boot.
+    pub fn load(file: &Path, boot_id: BootId, hardware: Hardware) -> Result<Self, InstanceError> {
+        let stored = match std::fs::metadata(file).map(|metadata| metadata.len()) {
+            Ok(bytes) if bytes <= MAX_FILE_BYTES => std::fs::read(file).map_err(io_error("read", file))?,
+            Ok(_) => Vec::new(),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            Err(error) => return Err(io_error("read", file)(error)),
+        };
+        let stored = serde_json::from_slice::<Self>(&stored).ok();
+        if let Some(same) = stored.as_ref().filter(|stored| stored.life.boot_id == boot_id) {
+            return Ok(same.clone());
+        }
+        let (mut past, mut over) = (Vec::new(), Vec::new());
+        if let Some(stored) = stored {
+            (past, over) = (stored.past, stored.over);
+            past.push(stored.life);
+            past.drain(..past.len().saturating_sub(MAX_PAST));
+        }
+        let nonce = InstanceNonce::from_uuid(Uuid::new_v4());
+        let life = Life {
+            boot_id,
+            nonce,
+            hardware,
+        };
+        let drawn = Self { life, past, over };
+        drawn.store(file)?;
+        Ok(drawn)
+    }
+
+    /// Records in the file that an instance is over. A running server reads this at its next start.
+    pub fn note_over(file: &Path, nonce: InstanceNonce) -> Result<(), InstanceError> {
+        // Fails if there is no file: in a directory other than the server's, the record would have no effect.
+        std::fs::metadata(file).map_err(io_error("read", file))?;
+        let mut own = Self::load(file, boot_id()?, Hardware::own())?;
+        if nonce == own.life.nonce {
+            return Err(InstanceError::IsThisOne { nonce });
+        }
+        if !own.over.contains(&nonce) {
+            own.over.push(nonce);
+            own.over.drain(..own.over.len().saturating_sub(MAX_PAST));
+        }
+        own.store(file)
+    }
+
+    /// Syncs the whole file to disk before the nonce is used: otherwise a new nonce would be generated after a crash.
+    fn store(&self, file: &Path) -> Result<(), InstanceError> {
+        let failed = |source| io_error("write", file)(source);
+        let directory = file.parent().unwrap_or(Path::new("."));
+        std::fs::create_dir_all(directory).map_err(failed)?;
+        let new = file.with_extension("new");
+        let write = || -> io::Result<()> {
+            let mut open = std::fs::File::create(&new)?;
+            open.write_all(&serde_json::to_vec_pretty(self)?)?;
+            open.sync_all()?;
+            std::fs::rename(&new, file)?;
+            std::fs::File::open(directory)?.sync_all()
+        };
+        write().map_err(failed)
+    }
+}
+
+/// The id of the boot that this process runs in.
+pub fn boot_id() -> Result<BootId, InstanceError> {
+    let path = Path::new("/proc/sys/kernel/random/boot_id");
+    let text = std::fs::read_to_string(path).map_err(io_error("read", path))?;
+    let missing = || InstanceError::NoBootId { path: path.to_owned() };
+    text.trim().parse().map_err(|_| missing())
+}
+
+fn io_error(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> InstanceError {
+    let path = path.to_owned();
+    move |source| InstanceError::Io { what, path, source }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn boot(number: u128) -> BootId {
+        BootId::from_uuid(Uuid::from_u128(number))
+    }
+
+    fn machine(board_id: &str) -> Hardware {
+        Hardware {
+            board_id: Some(board_id.to_owned()),
+            ..Hardware::default()
+        }
+    }
+
+    fn here() -> Hardware {
+        machine("this machine")
+    }
+
+    #[test]
+    fn a_restarted_server_is_the_same_instance_and_a_rebooted_host_another() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("deep/instance");
+        let first = Instance::load(&file, boot(1), here()).unwrap();
+        assert_eq!(Instance::load(&file, boot(1), here()).unwrap(), first);
+        let second = Instance::load(&file, boot(2), here()).unwrap();
+        assert_ne!(second.life.nonce, first.life.nonce);
+        assert!(second.outlived(first.life.nonce, boot(1)));
+        assert!(!second.outlived(second.life.nonce, boot(2)), "that is this life");
+        assert!(!second.outlived(first.life.nonce, boot(9)));
+        let third = Instance::load(&file, boot(3), here()).unwrap();
+        assert!(third.outlived(first.life.nonce, boot(1)) && third.outlived(second.life.nonce, boot(2)));
+    }
+
+    #[test]
+    fn a_copy_of_the_disk_in_another_machine_has_outlived_nothing() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("instance");
+        let first = Instance::load(&file, boot(1), here()).unwrap();
+        let copy = Instance::load(&file, boot(2), machine("another")).unwrap();
+        assert!(!copy.outlived(first.life.nonce, boot(1)));
+        std::fs::remove_file(&file).unwrap();
+        let nameless = Instance::load(&file, boot(1), Hardware::default()).unwrap();
+        let reborn = Instance::load(&file, boot(2), Hardware::default()).unwrap();
+        assert!(!reborn.outlived(nameless.life.nonce, boot(1)));
+    }
+
+    #[test]
+    fn a_spoilt_file_is_a_new_life_without_a_past() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("instance");
+        std::fs::write(&file, b"{\"life\":").unwrap();
+        assert!(Instance::load(&file, boot(1), here()).unwrap().past.is_empty());
+    }
+
+    #[test]
+    fn an_instance_is_over_when_its_operator_says_so() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("instance");
+        let elsewhere = Instance::load(&file, boot(1), machine("another")).unwrap().life;
+        let own = Instance::load(&file, boot_id().unwrap(), here()).unwrap();
+        assert!(!own.outlived(elsewhere.nonce, boot(1)));
+        Instance::note_over(&file, elsewhere.nonce).unwrap();
+        let refused = Instance::note_over(&file, own.life.nonce);
+        assert!(matches!(refused, Err(InstanceError::IsThisOne { .. })), "{refused:?}");
+        for boot_id in [boot_id().unwrap(), boot(2)] {
+            let later = Instance::load(&file, boot_id, here()).unwrap();
+            assert!(later.outlived(elsewhere.nonce, boot(1)), "{later:?}");
+        }
+    }
+}

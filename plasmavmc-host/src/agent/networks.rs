@@ -1,0 +1,474 @@
+//! Keeps the networks of this host's VMs as the records say, and tells a VM that starts when they are ready for it.
+//!
+//! ```text
+//!   records of networks, hosts and VMs --> Wanted --> links and rules of this host --> a VM may start
+//! ```
+//! Must never happen: a guest in a private network executes before the rules for it are loaded; a VM without a private
+//! network waits because links or rules cannot be made.
+
+mod taps;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_kvm::machine::SeedDisk;
+use plasmavmc_kvm::tap::tap_name;
+use plasmavmc_net::seed::{Seed, SeedNic, smbios_serial};
+use plasmavmc_net::{Applied, Guest, Host, PrivateNet, VlanNet, Wanted, uplink};
+use plasmavmc_store::chain::chain;
+use plasmavmc_store::{Cache, peers, task};
+use plasmavmc_types::{
+    Address, HostId, NetworkAddress, NetworkKind, Nic, NicNetwork, Private, ShortName, VmId, VmSpec,
+};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::facts;
+
+/// Making links and loading rules takes a fraction of a second.
+const READY_WITHIN: Duration = Duration::from_secs(10);
+const TRY_AGAIN: Duration = Duration::from_secs(5);
+const LOOK_AGAIN: Duration = Duration::from_secs(60);
+const RESOLVE_WITHIN: Duration = Duration::from_secs(2);
+
+/// Why a VM cannot be connected to its networks now.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum NetworkError {
+    #[error("this host cannot have network {network}: {why}")]
+    Refused { network: ShortName, why: String },
+    #[error("this host has neither the bridge of network {0} nor another network card for its VLAN")]
+    NoCard(ShortName),
+    #[error("the networks of this host cannot be set up: {0}")]
+    Failed(String),
+    #[error("the networks of this host were not ready within {} s", READY_WITHIN.as_secs())]
+    Late,
+}
+
+/// The VMs on this host that have a QEMU, with the specifications that it has now.
+pub type Running = BTreeMap<VmId, Arc<VmSpec>>;
+
+/// What was applied last, and what came of it.
+#[derive(Debug, Clone, PartialEq)]
+struct State {
+    wanted: Wanted,
+    outcome: Result<Applied, String>,
+}
+
+/// The networks of this host. Clones share everything.
+#[derive(Debug, Clone)]
+pub struct Networks {
+    host: HostId,
+    cache: Cache,
+    state: watch::Receiver<State>,
+    port_warnings: watch::Sender<Vec<String>>,
+    running: watch::Sender<Running>,
+}
+
+/// The task that applies changes.
+struct Keeper {
+    host: HostId,
+    cache: Cache,
+    net: Host,
+    state: watch::Sender<State>,
+    addresses: Addresses,
+    running: watch::Receiver<Running>,
+}
+
+impl Networks {
+    /// Starts the task that keeps the networks up to date until `stop` is cancelled. `directory` is for its files.
+    pub fn start(host: HostId, cache: Cache, directory: PathBuf, stop: CancellationToken) -> (Self, JoinHandle<()>) {
+        let nothing = State {
+            wanted: Wanted::default(),
+            outcome: Ok(Applied::default()),
+        };
+        let (sender, state) = watch::channel(nothing);
+        let (running, running_seen) = watch::channel(Running::new());
+        let keeper = Keeper {
+            host,
+            cache: cache.clone(),
+            net: Host::new(directory),
+            state: sender,
+            addresses: Addresses::default(),
+            running: running_seen,
+        };
+        let task = task::spawn(async move {
+            tokio::select! {
+                () = stop.cancelled() => {}
+                () = keeper.keep() => {}
+            }
+        });
+        let networks = Self {
+            host,
+            cache,
+            state,
+            port_warnings: watch::Sender::default(),
+            running,
+        };
+        (networks, task)
+    }
+
+    /// Takes note of the VMs that run here: a card may differ from its record until the next start.
+    pub fn note_running(&self, running: Running) {
+        self.running.send_if_modified(|known| {
+            let is_new = *known != running;
+            *known = running;
+            is_new
+        });
+    }
+
+    /// Waits until the networks of a VM are ready for all its cards.
+    pub async fn ready(&self, vm: VmId, spec: &VmSpec) -> Result<(), NetworkError> {
+        let runs = self.running.borrow().get(&vm).cloned();
+        // The rules for the cards of a running VM are loaded already, and may differ from this specification.
+        let is_new = |nic: &&Nic| {
+            runs.iter()
+                .all(|runs| runs.nics.iter().all(|known| known.name != nic.name))
+        };
+        let (mut needed, vlans, cards) = self.cache.read(|view| {
+            let privates = spec.nics.iter().filter_map(|nic| private_of(view, nic));
+            let privates: Vec<ShortName> = privates.map(|(name, _)| name.clone()).collect();
+            let cards = spec.nics.iter().filter(|nic| nic.network != NicNetwork::User);
+            let cards = cards.filter(is_new).map(|nic| guest(view, vm, spec, nic));
+            (privates, vlans_of(view, self.host, spec), cards.collect::<Vec<_>>())
+        });
+        require_cards(&vlans)?;
+        needed.extend(vlans.into_iter().map(|network| network.name));
+        if needed.is_empty() {
+            return Ok(());
+        }
+        let is_same = |one: &Guest, other: &Guest| {
+            (&one.tap, one.mac, one.is_private, &one.ports) == (&other.tap, other.mac, other.is_private, &other.ports)
+        };
+        let is_known = |state: &State, card: &Guest| state.wanted.guests.iter().any(|guest| is_same(guest, card));
+        let has_all = |state: &State| cards.iter().all(|card| is_known(state, card));
+        let mut state = self.state.clone();
+        let reached = timeout(READY_WITHIN, state.wait_for(has_all)).await;
+        let state = reached
+            .map_err(|_| NetworkError::Late)?
+            .map_err(|_| NetworkError::Late)?;
+        match &state.outcome {
+            Err(why) => Err(NetworkError::Failed(why.clone())),
+            Ok(applied) => match needed.into_iter().find(|network| applied.refused.contains_key(network)) {
+                None => Ok(()),
+                Some(network) => Err(NetworkError::Refused {
+                    why: applied.refused[&network].clone(),
+                    network,
+                }),
+            },
+        }
+    }
+
+    /// What VMs on this host have to do without.
+    pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = match &self.state.borrow().outcome {
+            Ok(applied) => applied.warnings.clone(),
+            Err(why) => vec![format!("networks of VMs cannot be set up: {why}")],
+        };
+        warnings.extend(self.port_warnings.borrow().iter().cloned());
+        warnings
+    }
+
+    /// The warnings about exposed ports, to be set by whoever opens these.
+    pub fn port_warnings(&self) -> watch::Sender<Vec<String>> {
+        self.port_warnings.clone()
+    }
+
+    /// The disk from which cloud-init sets up the guest, if it is to.
+    pub fn seed(&self, vm: VmId, spec: &VmSpec) -> Option<SeedDisk> {
+        let cloud_init = spec.cloud_init.as_ref()?;
+        let mtu = self.state.borrow().outcome.as_ref().map_or(0, |applied| applied.mtu);
+        let mtu = u16::try_from(mtu).ok().filter(|mtu| *mtu > 0);
+        let nics = self.cache.read(|view| {
+            let nics = spec.nics.iter().map(|nic| seed_nic(view, nic, mtu));
+            nics.collect()
+        });
+        let instance_id = format!("{vm}-1");
+        let seed = Seed {
+            instance_id: &instance_id,
+            host_name: &spec.name,
+            cloud_init,
+            nics,
+        };
+        Some(SeedDisk {
+            serial: smbios_serial(&instance_id),
+            image: seed.image(),
+        })
+    }
+}
+
+fn seed_nic(view: &ClusterView, nic: &Nic, mtu: Option<u16>) -> SeedNic {
+    let private = private_of(view, nic).zip(nic.address);
+    let dhcp = SeedNic {
+        mac: nic.mac,
+        address: None,
+        gateway: None,
+        name_servers: Vec::new(),
+        search: None,
+        mtu: None,
+    };
+    match private {
+        None => dhcp,
+        Some(((name, private), address)) => SeedNic {
+            address: Some((address, private.subnet.prefix_len())),
+            gateway: private.internet.then(|| private.gateway()),
+            name_servers: vec![private.gateway()],
+            search: Some(format!("{name}.internal")),
+            mtu,
+            ..dhcp
+        },
+    }
+}
+
+/// The private network that a card is connected to.
+fn private_of<'a>(view: &'a ClusterView, nic: &Nic) -> Option<(&'a ShortName, &'a Private)> {
+    let NicNetwork::Named(name) = &nic.network else {
+        return None;
+    };
+    let (name, network) = view.networks.get_key_value(name)?;
+    Some((name, network.value.private()?))
+}
+
+/// The VLANs that the cards of a VM are connected to on this host.
+fn vlans_of(view: &ClusterView, me: HostId, spec: &VmSpec) -> Vec<VlanNet> {
+    let host = view.hosts.get(&me).and_then(|host| host.record.as_ref());
+    let vlans = spec.nics.iter().filter_map(|nic| {
+        let NicNetwork::Named(name) = &nic.network else {
+            return None;
+        };
+        match &view.networks.get(name)?.value.kind {
+            NetworkKind::Lan(lan) => Some(VlanNet {
+                name: name.clone(),
+                vlan: lan.vlan?,
+                bridge: lan.bridge_on(host?.value.name()).clone(),
+            }),
+            NetworkKind::Private(_) => None,
+        }
+    });
+    vlans.collect()
+}
+
+/// Looks for a network card for each VLAN. Without one, the VM waits for it, unless another host has one.
+fn require_cards(vlans: &[VlanNet]) -> Result<(), NetworkError> {
+    if vlans.is_empty() {
+        return Ok(());
+    }
+    let facts = facts::links();
+    let lacks = |network: &&VlanNet| !facts.bridges.contains(&network.bridge) && facts.uplink.is_none();
+    match vlans.iter().find(lacks) {
+        None => Ok(()),
+        Some(network) => Err(NetworkError::NoCard(network.name.clone())),
+    }
+}
+
+impl Keeper {
+    async fn keep(mut self) {
+        let mut revision = self.cache.revision();
+        let mut retry: Option<Instant> = None;
+        let mut has_applied = false;
+        loop {
+            // Marked as seen before the view is read, so that any later change wakes this task.
+            revision.borrow_and_update();
+            let wanted = self.wanted().await;
+            let is_due = retry.is_some_and(|retry| Instant::now() >= retry);
+            // An earlier server may have left what no VM needs any more. An old view may lack VMs that do need it.
+            let is_first = !has_applied && self.cache.listens_since().is_some();
+            if is_first || is_due || wanted != self.state.borrow().wanted {
+                has_applied = true;
+                let outcome = self.net.apply(&wanted).await.map_err(|error| chain(&error));
+                if let Err(error) = &outcome {
+                    tracing::warn!(%error, "the networks of this host cannot be set up");
+                }
+                let again = match &outcome {
+                    Err(_) => Some(TRY_AGAIN),
+                    // Others may have changed the rules of this host since.
+                    Ok(_) => (wanted != Wanted::default()).then_some(LOOK_AGAIN),
+                };
+                retry = again.map(|again| Instant::now() + again);
+                self.state.send_replace(State { wanted, outcome });
+            }
+            tokio::select! {
+                changed = revision.changed() => if changed.is_err() { return },
+                Ok(()) = self.running.changed() => {}
+                () = sleep_until(retry.unwrap_or_else(Instant::now)), if retry.is_some() => {}
+            }
+        }
+    }
+
+    async fn wanted(&mut self) -> Wanted {
+        let running = self.running.borrow_and_update().clone();
+        let (mut wanted_here, hosts) = self.cache.read(|view| {
+            // Guests must not reach the server of a witness either.
+            let hosts = peers::members(view).map(|(id, _, address)| (id, address.clone()));
+            (
+                wanted(view, self.host, &running, &BTreeMap::new()),
+                hosts.collect::<Vec<_>>(),
+            )
+        });
+        if !wanted_here.vlans.is_empty() {
+            wanted_here.uplink = uplink();
+        }
+        // Only tunnels need the addresses of hosts.
+        if wanted_here.privates.is_empty() {
+            return wanted_here;
+        }
+        let mut addresses = BTreeMap::new();
+        for (host, address) in hosts {
+            addresses.extend(self.addresses.find(address).await.map(|address| (host, address)));
+        }
+        Wanted {
+            uplink: wanted_here.uplink,
+            ..self.cache.read(|view| wanted(view, self.host, &running, &addresses))
+        }
+    }
+}
+
+/// What the VMs that are placed on this host, or migrate to it, need. `hosts` are the addresses of all hosts.
+fn wanted(view: &ClusterView, me: HostId, running: &Running, hosts: &BTreeMap<HostId, IpAddr>) -> Wanted {
+    let records = view
+        .vms
+        .iter()
+        .filter_map(|(id, vm)| Some((*id, vm, &vm.record.as_ref()?.value)));
+    let records: Vec<_> = records.collect();
+    let here = records.iter().filter(|(_, vm, _)| vm.concerns(me));
+    let mut privates: BTreeMap<ShortName, PrivateNet> = BTreeMap::new();
+    let mut vlans: BTreeMap<ShortName, VlanNet> = BTreeMap::new();
+    let mut guests = Vec::new();
+    for (id, _, record) in here {
+        let runs = running.get(id).map(|runs| &**runs);
+        // The networks of the next start are made in advance.
+        for spec in [Some(record.spec()), runs].into_iter().flatten() {
+            let used = vlans_of(view, me, spec).into_iter();
+            vlans.extend(used.map(|network| (network.name.clone(), network)));
+            for (name, network) in spec.nics.iter().filter_map(|nic| private_of(view, nic)) {
+                privates.entry(name.clone()).or_insert_with(|| PrivateNet {
+                    name: name.clone(),
+                    network: network.clone(),
+                    peers: hosts
+                        .iter()
+                        .filter(|(host, _)| **host != me)
+                        .map(|(_, address)| *address)
+                        .collect(),
+                    names: BTreeMap::new(),
+                });
+            }
+        }
+        let cards = cards(record.spec(), runs).into_iter();
+        for nic in cards {
+            let has_tap = runs.is_some_and(|runs| runs.nics.iter().any(|it| it.name == nic.name));
+            guests.push((has_tap, guest(view, *id, record.spec(), nic)));
+        }
+    }
+    for (_, _, record) in records.iter().filter(|(_, _, record)| !record.is_deleted()) {
+        for address in record.spec().nics.iter().filter_map(Nic::reserved) {
+            if let Some(private) = privates.get_mut(&address.network) {
+                private.names.insert(address.address, record.spec().name.clone());
+            }
+        }
+    }
+    Wanted {
+        local: hosts.get(&me).copied(),
+        privates: privates.into_values().collect(),
+        vlans: vlans.into_values().collect(),
+        uplink: None,
+        guests: with_unique_taps(guests),
+    }
+}
+
+/// Users can find card names that give the same tap name, and nft would refuse all rules of the host for that. The card
+/// that has the tap keeps its rules. The other one cannot get a tap.
+fn with_unique_taps(guests: Vec<(bool, Guest)>) -> Vec<Guest> {
+    let open = guests.iter().filter(|(has_tap, _)| *has_tap);
+    let mut taken: BTreeSet<String> = open.map(|(_, guest)| guest.tap.clone()).collect();
+    let unique = guests
+        .into_iter()
+        .filter(|(has_tap, guest)| *has_tap || taken.insert(guest.tap.clone()));
+    unique.map(|(_, guest)| guest).collect()
+}
+
+/// The cards of a VM that have taps. Those of its QEMU stay as they are until they are removed or QEMU ends, whatever
+/// the record says by now.
+fn cards<'a>(wanted: &'a VmSpec, runs: Option<&'a VmSpec>) -> Vec<&'a Nic> {
+    let has_tap = |nic: &&Nic| nic.network != NicNetwork::User;
+    let present = runs.into_iter().flat_map(|runs| &runs.nics).filter(has_tap);
+    let mut cards: Vec<&Nic> = present.collect();
+    for nic in wanted.nics.iter().filter(has_tap) {
+        if cards.iter().all(|present| present.name != nic.name) {
+            cards.push(nic);
+        }
+    }
+    cards
+}
+
+/// What the rules for a card need to know.
+fn guest(view: &ClusterView, vm: VmId, spec: &VmSpec, nic: &Nic) -> Guest {
+    let is_private = match &nic.network {
+        // The network of a VM that ends may have been deleted.
+        NicNetwork::Named(name) => view
+            .networks
+            .get(name)
+            .is_none_or(|network| network.value.private().is_some()),
+        NicNetwork::Bridge(_) | NicNetwork::User => false,
+    };
+    // The address of a VM that ends may belong to another one by now.
+    let is_own = |address: &NetworkAddress| view.addresses.get(address).is_none_or(|owner| owner.value == vm);
+    let address = nic.reserved().filter(is_own).map(|reserved| reserved.address);
+    let private = private_of(view, nic);
+    // Connections to exposed ports come through the host into the private network.
+    let exposed = spec.exposed_ports.iter().filter(|_| is_private);
+    let exposed = exposed.map(|exposed| exposed.guest_port);
+    Guest {
+        tap: tap_name(vm, &nic.name),
+        mac: nic.mac,
+        name: spec.name.clone(),
+        is_private,
+        address: private
+            .zip(address)
+            .map(|((_, private), address)| (private.number, address)),
+        bandwidth_mb: nic.bandwidth_mb,
+        ports: spec.allowed_ports.as_ref().map(|allowed| allowed.with(exposed)),
+    }
+}
+
+/// The addresses of hosts, some of which are known by name only, and when they were looked up.
+#[derive(Debug, Default)]
+struct Addresses(BTreeMap<Address, (Option<IpAddr>, Instant)>);
+
+impl Addresses {
+    async fn find(&mut self, address: Address) -> Option<IpAddr> {
+        let last = self.0.get(&address).copied();
+        if let Some((known, at)) = last {
+            // A host may get another address from its router.
+            let lasts = if known.is_some() { LOOK_AGAIN } else { TRY_AGAIN };
+            if at.elapsed() < lasts {
+                return known;
+            }
+        }
+        let known = last.and_then(|(known, _)| known);
+        let resolved = timeout(RESOLVE_WITHIN, tokio::net::lookup_host(address.as_str())).await;
+        let found: Vec<IpAddr> = resolved
+            .ok()
+            .and_then(Result::ok)
+            .into_iter()
+            .flatten()
+            .map(|found| found.ip())
+            .collect();
+        if found.is_empty() && last.is_none_or(|(known, _)| known.is_some()) {
+            tracing::warn!(%address, "the address of a host cannot be resolved: private networks may not reach it");
+        }
+        // A name may have several addresses, in any order. Changing the tunnel each time would interrupt VMs.
+        let found = known
+            .filter(|known| found.is_empty() || found.contains(known))
+            .or(found.first().copied());
+        self.0.insert(address, (found, Instant::now()));
+        found
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,65 @@
+//! Connects the network cards of VMs: to a bridge of this host, or directly to its network card.
+
+use std::collections::BTreeMap;
+use std::os::fd::OwnedFd;
+
+use plasmavmc_kvm::tap;
+use plasmavmc_net::Direct;
+use plasmavmc_types::{CardName, Nic, NicNetwork, ShortName, VmId, VmSpec};
+
+use super::Networks;
+use crate::agent::facts;
+use crate::agent::prepare::StartError;
+
+impl Networks {
+    /// Opens the taps of all cards of a VM that need one. If one fails, nothing is left behind.
+    pub async fn open_taps(&self, vm: VmId, spec: &VmSpec) -> Result<BTreeMap<ShortName, Vec<OwnedFd>>, StartError> {
+        let mut taps = BTreeMap::new();
+        for nic in &spec.nics {
+            let queues = self.open_nic(vm, spec, nic).await?;
+            if !queues.is_empty() {
+                taps.insert(nic.name.clone(), queues);
+            }
+        }
+        Ok(taps)
+    }
+
+    /// Opens the taps of one card, one per queue; none if the card needs none.
+    pub async fn open_nic(&self, vm: VmId, spec: &VmSpec, nic: &Nic) -> Result<Vec<OwnedFd>, StartError> {
+        let Some(card) = self.card_for(nic) else {
+            let bridges = self.cache.read(|view| view.bridges_at(self.host));
+            return Ok(tap::open_nic(nic, vm, &bridges)?);
+        };
+        let direct = Direct {
+            card: card.clone(),
+            tap: tap::tap_name(vm, &nic.name),
+            mac: nic.mac,
+            queues: nic.queues,
+            bandwidth_mb: nic.bandwidth_mb,
+            ports: spec.allowed_ports.clone(),
+        };
+        direct.open().await.map_err(|source| StartError::Card { card, source })
+    }
+
+    /// Whether a card gets another limit or other ports while it is in use. The rules for a card on a bridge are
+    /// replaced at once. Those of a direct link are in a namespace of its own, which nobody can enter later.
+    pub fn require_limitable(&self, nic: &Nic) -> Result<(), StartError> {
+        match self.card_for(nic) {
+            Some(card) => Err(StartError::Linked { card }),
+            None => Ok(()),
+        }
+    }
+
+    /// The network card of this host for a VM whose network has no bridge here. Looks at the links as they are now, not
+    /// as the last heartbeat reported them.
+    fn card_for(&self, nic: &Nic) -> Option<CardName> {
+        let NicNetwork::Named(network) = &nic.network else {
+            return None;
+        };
+        let facts = facts::links();
+        self.cache.read(|view| {
+            let record = view.hosts.get(&self.host)?.record.as_ref()?;
+            view.card_for(record.value.name(), &facts, network).cloned()
+        })
+    }
+}

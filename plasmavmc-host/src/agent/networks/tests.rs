@@ -1,0 +1,163 @@
+use std::net::Ipv4Addr;
+use std::num::{NonZeroU16, NonZeroU64};
+
+use plasmavmc_store::Entry;
+use plasmavmc_store::samples::{host_id, host_record, label, network, record, vm_id};
+use plasmavmc_types::{
+    AllowedPorts, BridgeName, ExposedPort, MacAddress, Network, NetworkKind, Placement, VlanId, VmRecord,
+};
+
+use super::*;
+
+fn card(network: &str, address: Option<Ipv4Addr>) -> Nic {
+    Nic {
+        address,
+        bandwidth_mb: NonZeroU64::new(10),
+        ..Nic::new(
+            label("net0"),
+            MacAddress::new([2; 6]).unwrap(),
+            NicNetwork::Named(label(network)),
+        )
+    }
+}
+
+fn place(view: &mut ClusterView, vm: u128, host: u128, card: Nic) {
+    let port = |number| NonZeroU16::new(number).unwrap();
+    let spec = record(vm).spec().edit(|fields| {
+        fields.nics = vec![card];
+        fields.allowed_ports = Some(AllowedPorts::new("22").unwrap());
+        fields.exposed_ports = vec![ExposedPort {
+            port: port(8080),
+            guest_port: port(80),
+        }];
+    });
+    let record = VmRecord::create(vm_id(vm), record(vm).number(), spec.unwrap()).unwrap();
+    view.put(record.into(), 1);
+    let placement = Placement::first(host_id(host));
+    view.put(Entry::Placement(vm_id(vm), placement), 1);
+}
+
+#[test]
+fn a_host_guards_the_cards_of_its_own_vms_and_knows_the_names_of_all() {
+    let blue = Private::new(3, "10.90.3.0/24".parse().unwrap(), true).unwrap();
+    let address = |last| Ipv4Addr::new(10, 90, 3, last);
+    let mut view = ClusterView::default();
+    let private = Network {
+        name: label("blue"),
+        kind: NetworkKind::Private(blue.clone()),
+    };
+    view.put(private.into(), 1);
+    view.put(network().into(), 1);
+    place(&mut view, 1, 1, card("blue", Some(address(10))));
+    place(&mut view, 2, 2, card("blue", Some(address(11))));
+    place(&mut view, 3, 1, card("lan", None));
+
+    let host = |last| IpAddr::from(Ipv4Addr::new(10, 0, 0, last));
+    let hosts = BTreeMap::from([(host_id(1), host(1)), (host_id(2), host(2))]);
+    let name = |vm| record(vm).spec().name.clone();
+    let guest = |vm, address: Option<(u16, Ipv4Addr)>| Guest {
+        tap: tap_name(vm_id(vm), &label("net0")),
+        mac: MacAddress::new([2; 6]).unwrap(),
+        name: name(vm),
+        is_private: address.is_some(),
+        address,
+        bandwidth_mb: NonZeroU64::new(10),
+        // Connections to an exposed port come through the private network.
+        ports: AllowedPorts::new(if address.is_some() { "22,80" } else { "22" }).ok(),
+    };
+    let expected = Wanted {
+        local: Some(host(1)),
+        privates: vec![PrivateNet {
+            name: label("blue"),
+            network: blue,
+            peers: [host(2)].into(),
+            names: [(address(10), name(1)), (address(11), name(2))].into(),
+        }],
+        guests: vec![guest(1, Some((3, address(10)))), guest(3, None)],
+        ..Wanted::default()
+    };
+    let nothing = Running::new();
+    assert_eq!(wanted(&view, host_id(1), &nothing, &hosts), expected);
+    assert_eq!(wanted(&view, host_id(3), &nothing, &hosts), Wanted::default());
+}
+
+#[test]
+fn a_running_vm_keeps_its_network_and_is_guarded_there_until_its_card_is_gone() {
+    let blue = Private::new(3, "10.90.3.0/24".parse().unwrap(), true).unwrap();
+    let address = Ipv4Addr::new(10, 90, 3, 10);
+    let mut view = ClusterView::default();
+    let private = Network {
+        name: label("blue"),
+        kind: NetworkKind::Private(blue),
+    };
+    view.put(private.into(), 1);
+    view.put(network().into(), 1);
+    // Its card is to be in another network from its next start on.
+    place(&mut view, 1, 1, card("lan", None));
+    let runs = record(1)
+        .spec()
+        .edit(|fields| fields.nics = vec![card("blue", Some(address))]);
+    let running = Running::from([(vm_id(1), Arc::new(runs.unwrap()))]);
+    let guarded = |view: &ClusterView, running: &Running| {
+        let Wanted { privates, guests, .. } = wanted(view, host_id(1), running, &BTreeMap::new());
+        let cards = guests.iter().map(|guest| (guest.is_private, guest.address));
+        (privates.len(), cards.collect::<Vec<_>>())
+    };
+    assert_eq!(guarded(&view, &running), (1, vec![(true, Some((3, address)))]));
+    assert_eq!(guarded(&view, &Running::new()), (0, vec![(false, None)]));
+
+    let taken = NetworkAddress {
+        network: label("blue"),
+        address,
+    };
+    view.put(Entry::Address(taken, vm_id(2)), 1);
+    assert_eq!(guarded(&view, &running), (1, vec![(true, None)]));
+}
+
+#[test]
+fn a_host_makes_the_vlans_of_its_own_vms_at_its_own_bridge() {
+    let host = host_record();
+    let mut iot = network();
+    let NetworkKind::Lan(lan) = &mut iot.kind else {
+        panic!("it has a bridge");
+    };
+    let vlan = VlanId::new(30).unwrap();
+    let bridge = BridgeName::new("vmbr7").unwrap();
+    lan.vlan = Some(vlan);
+    lan.bridges.insert(host.name().clone(), bridge.clone());
+    let (me, name) = (host.id(), iot.name.clone());
+    let mut view = ClusterView::default();
+    view.put(host.into(), 1);
+    view.put(iot.into(), 1);
+    place(&mut view, 1, me.as_uuid().as_u128(), card("lan", None));
+    place(&mut view, 2, me.as_uuid().as_u128(), card("lan", None));
+
+    let wanted_here = wanted(&view, me, &Running::new(), &BTreeMap::new());
+    assert_eq!(wanted_here.vlans, [VlanNet { name, vlan, bridge }]);
+    assert_eq!(wanted_here.guests.len(), 2);
+    assert_eq!(view.bridges_at(me)[&label("lan")], vlan.bridge());
+    assert_eq!(
+        wanted(&view, host_id(99), &Running::new(), &BTreeMap::new()),
+        Wanted::default()
+    );
+}
+
+#[test]
+fn of_two_cards_with_the_same_tap_name_only_the_one_that_has_the_tap_gets_rules() {
+    let [one, other] = [("n9f213a468bd9837", 2), ("n7d8cb06ed8365d", 4)].map(|(name, byte)| Nic {
+        name: label(name),
+        mac: MacAddress::new([byte; 6]).unwrap(),
+        ..card("lan", None)
+    });
+    assert_eq!(tap_name(vm_id(1), &one.name), tap_name(vm_id(1), &other.name));
+    let mut view = ClusterView::default();
+    view.put(network().into(), 1);
+    place(&mut view, 1, 1, one);
+    let runs = record(1)
+        .spec()
+        .edit(|fields| fields.nics = vec![other.clone()])
+        .unwrap();
+    let running = Running::from([(vm_id(1), Arc::new(runs))]);
+    let guests = wanted(&view, host_id(1), &running, &BTreeMap::new()).guests;
+    assert!(guests.iter().map(|guest| guest.mac).eq([other.mac]), "{guests:?}");
+}

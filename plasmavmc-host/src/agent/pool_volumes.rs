@@ -1,0 +1,193 @@
+//! The volumes in the pools of this host, whether a VM has them or not.
+//!
+//! Must never: remove a volume that a QEMU has open, or later than somebody has made sure that no VM needs it.
+
+use std::fs::{File, Metadata};
+use std::path::Path;
+use std::sync::Arc;
+use std::{fs, io};
+
+use futures::future::join_all;
+use plasmavmc_disks::pools::identity::PoolError;
+use plasmavmc_disks::pools::storage::{Place, Silence, Storage};
+use plasmavmc_disks::pools::{Pools, remove_all};
+use plasmavmc_kvm::image::{check_unused, layers, size_for_people};
+use plasmavmc_kvm::refused::Refused;
+use plasmavmc_types::{PoolName, VmId, Volume};
+use tokio::sync::mpsc;
+use tokio::task::JoinError;
+use tokio_util::sync::CancellationToken;
+
+use super::prepare::Provisioner;
+use super::vms::News;
+
+/// Clones share everything.
+#[derive(Debug, Clone)]
+pub struct PoolVolumes {
+    pools: Arc<Pools>,
+    storage: Storage,
+    /// To the VMs of this host.
+    news: mpsc::Sender<News>,
+}
+
+/// A volume in a pool of this host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Found {
+    pub volume: Volume,
+    /// The VM that it was created for.
+    pub vm: VmId,
+    /// The size that the guest sees; `None`: the file cannot be read.
+    pub size_bytes: Option<u64>,
+    /// The space that it takes.
+    pub used_bytes: u64,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum VolumeError {
+    #[error(transparent)]
+    Used(#[from] Refused),
+    #[error(transparent)]
+    Silent(#[from] Silence),
+    #[error(transparent)]
+    Pool(#[from] PoolError),
+    #[error("the access to its pool broke off: try again")]
+    Stopped(#[from] JoinError),
+}
+
+impl PoolVolumes {
+    pub fn new(provisioner: &Provisioner, news: mpsc::Sender<News>) -> Self {
+        Self {
+            pools: Arc::clone(&provisioner.pools),
+            storage: provisioner.storage.clone(),
+            news,
+        }
+    }
+
+    /// The volumes in one pool or in all pools, and why those of other pools are missing.
+    pub async fn list(&self, only: Option<&PoolName>) -> (Vec<Found>, Vec<VolumeError>) {
+        let is_meant = |name: &PoolName| only.is_none_or(|only| only == name);
+        let pools = self.pools.places().filter(|(name, _)| is_meant(name));
+        let looks = pools.map(|(name, place)| {
+            let pool = name.clone();
+            self.within(name, place, move |directory| look(&pool, directory))
+        });
+        let (mut found, mut missing) = (Vec::new(), Vec::new());
+        for looked in join_all(looks).await {
+            match looked {
+                Ok(volumes) => found.extend(volumes),
+                Err(error) => missing.push(error),
+            }
+        }
+        (found, missing)
+    }
+
+    /// Whether this host has a volume. Refuses one that a QEMU has open.
+    pub async fn has_unused(&self, volume: &Volume, vm: VmId) -> Result<bool, VolumeError> {
+        let Some(place) = self.pools.place_of(&volume.pool) else {
+            return Ok(false);
+        };
+        let path = place.directory.join(volume.file_name(vm));
+        let file = path.clone();
+        let look = move |_: &Path| match file.symlink_metadata() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            found => found.map(|found| found.is_file()),
+        };
+        if !self.within(&volume.pool, place, look).await? {
+            return Ok(false);
+        }
+        let checked = check_unused(&path).await;
+        checked.map_err(|reason| Refused::new("it", reason))?;
+        Ok(true)
+    }
+
+    /// Removes a volume, unless the caller has stopped waiting. With the last disk of a VM that is gone, its UEFI
+    /// variables and the state of its TPM are removed, too.
+    pub async fn remove(&self, volume: &Volume, vm: VmId, is_gone: bool) -> Result<(), VolumeError> {
+        let Some(place) = self.pools.place_of(&volume.pool) else {
+            return Ok(());
+        };
+        // A thread that hung with its storage must not go on later: a VM may need the volume by then.
+        let is_late = CancellationToken::new();
+        let _ends = is_late.clone().drop_guard();
+        let (file, pool) = (volume.file_name(vm), volume.pool.clone());
+        let remove = move |directory: &Path| {
+            if is_late.is_cancelled() {
+                return Ok(());
+            }
+            let removed = match fs::remove_file(directory.join(&file)) {
+                // Another host that shares the pool has already removed it.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+                removed => removed.and_then(|()| File::open(directory)?.sync_all()),
+            };
+            removed?;
+            layers::remove_all(&directory.join(&file))?;
+            match is_gone && !has_disk(&pool, directory, vm)? && !is_late.is_cancelled() {
+                true => remove_all(directory, vm),
+                false => Ok(()),
+            }
+        };
+        self.within(&volume.pool, place, remove).await
+    }
+
+    /// Lets the VM have a new volume with the name of one that was deleted. Otherwise it would wait for the old one.
+    pub async fn forget(&self, volume: Volume, vm: VmId) {
+        // An error means that the host agent has stopped.
+        let _ = self.news.send(News::VolumeDeleted { vm, volume }).await;
+    }
+
+    /// Works in the directory of a pool, on a thread that may hang with its storage.
+    async fn within<T: Send + 'static>(
+        &self,
+        pool: &PoolName,
+        place: Place,
+        work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, VolumeError> {
+        let places = [place];
+        self.storage.answers(&places).await?;
+        let (pools, pool) = (Arc::clone(&self.pools), pool.clone());
+        let works = tokio::task::spawn_blocking(move || {
+            let directory = pools.mounted(&pool)?;
+            work(directory).map_err(|source| PoolError::Io {
+                path: directory.to_owned(),
+                pool: pool.clone(),
+                source,
+            })
+        });
+        tokio::select! {
+            silence = self.storage.falls_silent(&places) => Err(silence.into()),
+            worked = works => Ok(worked??),
+        }
+    }
+}
+
+fn has_disk(pool: &PoolName, directory: &Path, vm: VmId) -> io::Result<bool> {
+    for entry in fs::read_dir(directory)? {
+        let found = Volume::of_file(pool, &entry?.file_name().to_string_lossy());
+        if found.is_some_and(|(volume, of)| of == vm && !volume.is_uefi_vars()) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn look(pool: &PoolName, directory: &Path) -> io::Result<Vec<Found>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        let Some((volume, vm)) = Volume::of_file(pool, &entry.file_name().to_string_lossy()) else {
+            continue;
+        };
+        // The file may have been removed in the meantime.
+        let is_file = entry.metadata().as_ref().is_ok_and(Metadata::is_file);
+        let Some(used_bytes) = layers::used_bytes(&entry.path()).ok().filter(|_| is_file) else {
+            continue;
+        };
+        found.push(Found {
+            volume,
+            vm,
+            size_bytes: size_for_people(&entry.path()).ok(),
+            used_bytes,
+        });
+    }
+    Ok(found)
+}

@@ -1,0 +1,219 @@
+//! The file that shows that this host uses a shared pool, and the check of the other hosts' files.
+//!
+//! The server writes `<pool>/.plasmavmc/<host id>`, and holds its lock for as long as it runs. QEMU uses the same kind
+//! of lock on its images (open file description locks), so the probe tests exactly what VMs rely on.
+//!
+//! Everything here accesses the pool and may hang with its storage. Must never: write without holding the lock (a host
+//! that finds the lock free and the file still changing concludes that locks do not work).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{File, OpenOptions};
+use std::io::Read;
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use nix::errno::Errno;
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::libc;
+use plasmavmc_types::{HostId, InstanceNonce};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::mount;
+use super::verdict::{Looked, Sight, Sign};
+
+/// No volume has such a name, because it begins with a dot.
+const DIRECTORY: &str = ".plasmavmc";
+const MAX_FILE_BYTES: u64 = 4096;
+
+/// Content of the file. Later versions may add fields.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct Content {
+    host: HostId,
+    instance: InstanceNonce,
+    writer: Uuid,
+    count: u64,
+    /// The pool was proven to be shared.
+    #[serde(default)]
+    is_proven: bool,
+}
+
+/// This host's file in one pool.
+#[derive(Debug)]
+pub struct Presence {
+    host: HostId,
+    instance: InstanceNonce,
+    pool: PathBuf,
+    writer: Uuid,
+    count: u64,
+    /// The file, open and locked.
+    held: Option<File>,
+}
+
+impl Presence {
+    pub fn new(host: HostId, instance: InstanceNonce, pool: &Path) -> Self {
+        Self {
+            host,
+            instance,
+            pool: pool.to_owned(),
+            writer: Uuid::new_v4(),
+            count: 0,
+            held: None,
+        }
+    }
+
+    /// Writes this host's file, and checks those of the others; `expected` are the hosts that should have one.
+    pub fn look(
+        &mut self,
+        others: &BTreeSet<HostId>,
+        expected: &BTreeSet<HostId>,
+        is_proven: bool,
+    ) -> io::Result<Looked> {
+        let looked = self.try_look(others, expected, is_proven);
+        if looked.is_err() {
+            // The lock may be lost because of the error, so the next check takes it again.
+            self.held = None;
+        }
+        looked
+    }
+
+    fn try_look(
+        &mut self,
+        others: &BTreeSet<HostId>,
+        expected: &BTreeSet<HostId>,
+        is_proven: bool,
+    ) -> io::Result<Looked> {
+        if let Some(why) = mount::refusal(&self.pool)? {
+            self.held = None;
+            return Ok(Looked::Refused(why));
+        }
+        let directory = self.pool.join(DIRECTORY);
+        let own = directory.join(self.host.to_string());
+        let still = self.held.take().filter(|file| is_at(file, &own));
+        let (file, is_proven) = match still {
+            Some(file) => (file, is_proven),
+            None => {
+                let file = open(&directory, &own)?;
+                let proven = read(&file)?.is_some_and(|content| content.host == self.host && content.is_proven);
+                (file, proven)
+            }
+        };
+        // Locks the file even if it is already held: a storage server that was away may have lost the lock.
+        if !lock(&file)? {
+            return Ok(Looked::Occupied);
+        }
+        self.write(&file, is_proven)?;
+        self.held = Some(file);
+        let mut seen = see_all(&directory, others)?;
+        if expected.iter().any(|host| !seen.contains_key(host)) {
+            stir(&directory, self.writer)?;
+            seen = see_all(&directory, others)?;
+        }
+        Ok(Looked::Seen {
+            is_proven,
+            others: seen,
+        })
+    }
+
+    fn write(&mut self, file: &File, is_proven: bool) -> io::Result<()> {
+        self.count += 1;
+        let content = Content {
+            host: self.host,
+            instance: self.instance,
+            writer: self.writer,
+            count: self.count,
+            is_proven,
+        };
+        let bytes = serde_json::to_vec(&content)?;
+        file.write_all_at(&bytes, 0)?;
+        file.set_len(bytes.len() as u64)?;
+        file.sync_all()
+    }
+}
+
+/// Whether the open file is still the one at this path: a file system may have been mounted or unmounted there since.
+fn is_at(file: &File, path: &Path) -> bool {
+    let (Ok(open), Ok(named)) = (file.metadata(), fs::metadata(path)) else {
+        return false;
+    };
+    (open.dev(), open.ino()) == (named.dev(), named.ino())
+}
+
+fn open(directory: &Path, own: &Path) -> io::Result<File> {
+    match fs::create_dir(directory) {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+        _ => {}
+    }
+    let mut options = OpenOptions::new();
+    options.read(true).write(true).create(true).truncate(false).mode(0o644);
+    options.open(own)
+}
+
+fn see_all(directory: &Path, others: &BTreeSet<HostId>) -> io::Result<BTreeMap<HostId, Sight>> {
+    let mut seen = BTreeMap::new();
+    for host in others {
+        match File::open(directory.join(host.to_string())) {
+            // The content has to be read before the lock is tested: see the rule in `verdict` about files that do not
+            // change.
+            Ok(file) => {
+                let content = read(&file)?.filter(|content| content.host == *host);
+                let sight = Sight {
+                    sign: content.map(|content| Sign {
+                        instance: content.instance,
+                        writer: content.writer,
+                        count: content.count,
+                    }),
+                    is_locked: is_locked(&file)?,
+                };
+                seen.insert(*host, sight);
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(seen)
+}
+
+/// Changes the directory, so that an NFS client reads it again: it caches for up to a minute which files do not exist.
+fn stir(directory: &Path, writer: Uuid) -> io::Result<()> {
+    let path = directory.join(format!(".{writer}"));
+    File::create(&path)?;
+    fs::remove_file(&path)
+}
+
+/// `None` if the file is only partly written, or has other content.
+fn read(file: &File) -> io::Result<Option<Content>> {
+    let mut bytes = Vec::new();
+    file.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
+    Ok(serde_json::from_slice(&bytes).ok())
+}
+
+fn whole_file(kind: libc::c_int) -> libc::flock {
+    libc::flock {
+        l_type: kind as i16,
+        l_whence: libc::SEEK_SET as i16,
+        l_start: 0,
+        l_len: 0,
+        l_pid: 0,
+    }
+}
+
+/// Tries to take the lock. Returns whether it is ours now.
+fn lock(file: &File) -> io::Result<bool> {
+    match fcntl(file, FcntlArg::F_OFD_SETLK(&whole_file(libc::F_WRLCK))) {
+        Ok(_) => Ok(true),
+        Err(Errno::EAGAIN | Errno::EACCES) => Ok(false),
+        Err(errno) => Err(errno.into()),
+    }
+}
+
+/// Whether another process holds the lock. Takes no lock.
+fn is_locked(file: &File) -> io::Result<bool> {
+    let mut wanted = whole_file(libc::F_WRLCK);
+    fcntl(file, FcntlArg::F_OFD_GETLK(&mut wanted))?;
+    Ok(wanted.l_type != libc::F_UNLCK as i16)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,161 @@
+//! Sessions and heartbeats.
+
+use std::time::Duration;
+
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_store::clock::boottime_ms;
+use plasmavmc_store::{Entry, Key, Transaction};
+use plasmavmc_types::{BootId, Epoch, HostId, InstanceNonce, Placement, Session, SessionState};
+use rustix::process::test_kill_process;
+use uuid::Uuid;
+
+use super::place::{Place, SOON, at_a_place, pid_of, small};
+
+fn epoch_of(view: &ClusterView, host: HostId) -> Option<Session> {
+    Some(view.hosts.get(&host)?.session.as_ref()?.value)
+}
+
+async fn until_open(place: &Place, epoch: u64) -> Session {
+    let look = |view: &ClusterView| {
+        epoch_of(view, place.host).filter(|session| session.is_open() && session.epoch == Epoch::from_raw(epoch))
+    };
+    place.until("open", SOON, look).await
+}
+
+/// Waits for two more heartbeats of the session.
+async fn heartbeats(place: &Place, session: Session) {
+    let sequence = |view: &ClusterView| {
+        let heartbeat = &view.hosts.get(&place.host)?.heartbeat.as_ref()?.value;
+        heartbeat.belongs_to(&session).then_some(heartbeat.sequence.0)
+    };
+    let first = place.until("heartbeats", SOON, sequence).await;
+    place
+        .until("heartbeats on", SOON, |view| {
+            sequence(view).filter(|now| *now >= first + 2)
+        })
+        .await;
+}
+
+#[test]
+fn a_host_heartbeats_in_its_session_and_a_restarted_server_goes_on_in_it() {
+    at_a_place(async |place| {
+        let agent = place.agent().await;
+        let session = until_open(&place, 1).await;
+        heartbeats(&place, session).await;
+        let heartbeat = place
+            .cache
+            .read(|view| view.hosts[&place.host].heartbeat.clone().unwrap().value);
+        assert_eq!(heartbeat.facts.pools.len(), 1);
+        assert!(
+            heartbeat.facts.accelerator.starts_with("tcg"),
+            "{}",
+            heartbeat.facts.accelerator
+        );
+        assert!(heartbeat.capacity.vcpus > 0);
+        let mut rights = agent.rights();
+        let heard = rights.wait_for(|rights| rights.session.is_some() && rights.lease.is_some());
+        assert!(tokio::time::timeout(SOON, heard).await.unwrap().is_ok());
+        agent.stop().await;
+
+        let agent = place.agent().await;
+        heartbeats(&place, session).await;
+        agent.stop().await;
+    });
+}
+
+#[test]
+fn a_fenced_host_opens_the_next_epoch_and_keeps_its_vms() {
+    at_a_place(async |place| {
+        let agent = place.agent().await;
+        let (vm, _) = place.create(small("some")).await;
+        let before = place.until_running(vm).await;
+        place.fence().await;
+        let session = until_open(&place, 2).await;
+        heartbeats(&place, session).await;
+        assert_eq!(place.status(vm).unwrap().value.process, before.process);
+        agent.stop().await;
+    });
+}
+
+#[test]
+fn a_host_whose_guard_cannot_come_back_falls_silent_until_one_runs_again() {
+    at_a_place(async |place| {
+        let agent = place.agent().await;
+        let (vm, _) = place.create(small("some")).await;
+        let lost = pid_of(&place.until_running(vm).await);
+        until_open(&place, 1).await;
+        place.break_guard();
+        let warned = |view: &ClusterView| {
+            let warnings = &view.hosts.get(&place.host)?.heartbeat.as_ref()?.value.facts.warnings;
+            let says_why =
+                |warning: &&String| warning.contains("until it has a guard") && warning.contains("guard.log");
+            warnings.first().filter(says_why).map(drop)
+        };
+        place.until("warned of", SOON, warned).await;
+        let rights = agent.rights();
+        let is_silent = || {
+            rights
+                .borrow()
+                .lease
+                .is_some_and(|lease| lease.left_ms(boottime_ms()) == 0)
+        };
+        eventually("silent", is_silent).await;
+        assert!(test_kill_process(lost).is_ok(), "what is not leased runs on");
+
+        // A VM that was started elsewhere has to release its disks here, even without a guard.
+        place.fence().await;
+        let elsewhere = HostId::from_uuid(Uuid::from_u128(9));
+        let moved = Placement::first(place.host).next(elsewhere).unwrap();
+        place.place_at(vm, moved).await;
+        eventually("killed", || test_kill_process(lost).is_err()).await;
+
+        let session = place.cache.read(|view| epoch_of(view, place.host));
+        assert!(
+            session.is_some_and(|session| !session.is_open()),
+            "{session:?} without a guard"
+        );
+        place.mend_guard();
+        let session = until_open(&place, 2).await;
+        heartbeats(&place, session).await;
+        agent.stop().await;
+    });
+}
+
+/// Polls conditions that no event reports.
+async fn eventually(what: &str, is_so: impl Fn() -> bool) {
+    let look = async {
+        while !is_so() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    assert!(
+        tokio::time::timeout(SOON, look).await.is_ok(),
+        "not {what} within {SOON:?}"
+    );
+}
+
+#[test]
+fn a_session_of_somebody_else_is_waited_for() {
+    at_a_place(async |place| {
+        let other = Session {
+            epoch: Epoch::from_raw(7),
+            instance: InstanceNonce::from_uuid(Uuid::from_u128(1)),
+            boot_id: BootId::from_uuid(Uuid::from_u128(2)),
+            state: SessionState::Open,
+        };
+        let write = Transaction::new().expect_absent(Key::Session(place.host));
+        place.write(write.put(Entry::Session(place.host, other))).await;
+        let agent = place.agent().await;
+        let (vm, _) = place.create(small("some")).await;
+        // No condition shows that nothing happens, so this waits longer than a start takes, and longer than two
+        // attempts to open a session.
+        tokio::time::sleep(Duration::from_millis(1500)).await;
+        assert_eq!(place.cache.read(|view| epoch_of(view, place.host)), Some(other));
+        assert!(place.status(vm).is_none(), "it was claimed without a session");
+        assert!(place.qemus().is_empty());
+        place.fence().await;
+        until_open(&place, 8).await;
+        place.until_running(vm).await;
+        agent.stop().await;
+    });
+}

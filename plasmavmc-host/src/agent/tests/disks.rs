@@ -1,0 +1,310 @@
+//! Disks are created once, for one VM, and removed with it; VMs wait for a pool that is not mounted.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::PathBuf;
+use std::time::Instant;
+
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_store::Transaction;
+use plasmavmc_types::{
+    BackingImage, Disk, DiskFormat, DiskLocation, ObservedState, OperationKind, PoolName, PowerWanted, ShortName, VmId,
+    VmRecord,
+};
+use uuid::Uuid;
+
+use super::place::{Place, SOON, at_a_place, small_with};
+use crate::agent::prepare::StartError;
+
+const DATA: u8 = 7;
+
+fn volume(name: &str) -> DiskLocation {
+    DiskLocation::Volume {
+        pool: PoolName::new("default").unwrap(),
+        volume: ShortName::new(name).unwrap(),
+    }
+}
+
+/// A raw disk of 8 MiB in the pool, so that tests can read its file directly.
+pub(super) fn disk(name: &str) -> Disk {
+    let mut disk = Disk::new(ShortName::new(name).unwrap(), volume(name), 8);
+    disk.format = DiskFormat::Raw;
+    disk
+}
+
+/// Creates a VM that has run once, and has data on its disk.
+async fn with_data(place: &Place, name: &str) -> (VmId, PathBuf) {
+    let spec = small_with(name, |fields| fields.disks = vec![disk("root")]);
+    let (vm, _) = place.create(spec).await;
+    place.until_running(vm).await;
+    stop(place, vm).await;
+    let file = place.pool().join(format!("root.{vm}"));
+    fs::write(&file, vec![DATA; 8 << 20]).unwrap();
+    (vm, file)
+}
+
+pub(super) async fn stop(place: &Place, vm: VmId) {
+    let stop = place.ask(vm, OperationKind::Stop { force: true }, SOON).await;
+    place.until_ended(stop, SOON).await;
+}
+
+async fn start(place: &Place, vm: VmId) {
+    place
+        .want(vm, |record| record.with_power(PowerWanted::On).unwrap())
+        .await;
+}
+
+async fn until_waiting(place: &Place, vm: VmId, words: &str) {
+    let look = |view: &ClusterView| {
+        let status = &view.vms.get(&vm)?.status.as_ref()?.value;
+        let told = status.conditions.iter().any(|condition| condition.text.contains(words));
+        (told && status.state == ObservedState::Starting).then_some(())
+    };
+    place.until(words, SOON, look).await;
+    assert!(place.qemus().is_empty());
+}
+
+pub(super) async fn until_without_volumes(place: &Place, vm: VmId) {
+    let removed = |view: &ClusterView| {
+        let status = &view.vms.get(&vm)?.status.as_ref()?.value;
+        status.volumes.is_empty().then_some(())
+    };
+    place.until("without volumes", SOON, removed).await;
+}
+
+#[test]
+fn a_vm_never_gets_a_blank_disk_in_place_of_its_own() {
+    at_a_place(async |place| {
+        let agent = place.agent().await;
+        let (vm, file) = with_data(&place, "db").await;
+        // The file system is unmounted, and leaves an empty directory.
+        let mounted = place.directory.join("mounted");
+        fs::rename(place.pool(), &mounted).unwrap();
+        fs::create_dir(place.pool()).unwrap();
+        start(&place, vm).await;
+        until_waiting(&place, vm, "Is it mounted?").await;
+        assert_eq!(fs::read_dir(place.pool()).unwrap().count(), 0);
+        // It is mounted again, and the VM starts by itself.
+        fs::remove_dir(place.pool()).unwrap();
+        fs::rename(&mounted, place.pool()).unwrap();
+        place.until_running(vm).await;
+        stop(&place, vm).await;
+        assert_eq!(fs::read(&file).unwrap()[0], DATA);
+
+        let away = place.directory.join("away");
+        fs::rename(&file, &away).unwrap();
+        start(&place, vm).await;
+        until_waiting(&place, vm, "this VM has data in").await;
+        assert!(!file.exists());
+        fs::rename(&away, &file).unwrap();
+        place.until_running(vm).await;
+        agent.stop().await;
+    });
+}
+
+#[test]
+fn the_disks_of_a_deleted_vm_go_with_it_unless_they_are_to_stay() {
+    at_a_place(async |place| {
+        let agent = place.agent().await;
+        for (name, keeps) in [("db", false), ("kept", true)] {
+            let (vm, file) = with_data(&place, name).await;
+            let tombstone = |record: &VmRecord| match record.delete().unwrap() {
+                tombstone if keeps => tombstone.keeping_disks(),
+                tombstone => tombstone,
+            };
+            place.want(vm, tombstone).await;
+            if keeps {
+                assert_eq!(fs::read(&file).unwrap()[0], DATA);
+                continue;
+            }
+            // There is no controller here, which would remove the tombstone now.
+            until_without_volumes(&place, vm).await;
+            assert!(!file.exists());
+        }
+        // A new VM with the same volume name finds no data of either.
+        let spec = small_with("db-again", |fields| fields.disks = vec![disk("root")]);
+        let (next, _) = place.create(spec).await;
+        place.until_running(next).await;
+        assert_eq!(fs::read(place.pool().join(format!("root.{next}"))).unwrap()[0], 0);
+        agent.stop().await;
+    });
+}
+
+#[test]
+fn nothing_is_removed_from_a_pool_that_hangs_until_it_answers() {
+    at_a_place(async |place| {
+        let provisioner = place.provisioner().await;
+        let vm = VmId::from_uuid(Uuid::new_v4());
+        let file = place.pool().join(format!("root.{vm}"));
+        fs::write(&file, "").unwrap();
+        let hangs = provisioner.storage.hang(&place.pool());
+        let volumes = BTreeSet::from([disk("root").own_volume().unwrap()]);
+        let refused = provisioner.remove_disks(vm, volumes.clone()).await.unwrap_err();
+        assert!(matches!(refused, StartError::Silent(_)), "{refused}");
+        provisioner.forget(vm, true).await;
+        assert!(file.exists());
+
+        drop(hangs);
+        let deadline = Instant::now() + SOON;
+        while provisioner.remove_disks(vm, volumes.clone()).await.is_err() {
+            assert!(Instant::now() < deadline, "it answers");
+        }
+        assert!(!file.exists());
+        fs::write(&file, "").unwrap();
+        provisioner.forget(vm, true).await;
+        assert!(!file.exists());
+    });
+}
+
+#[test]
+fn a_link_is_not_followed_out_of_a_pool_and_a_base_is_not_written() {
+    at_a_place(async |place| {
+        let agent = place.agent().await;
+        let base = place.pool().join("base");
+        fs::write(&base, vec![0; 8 << 20]).unwrap();
+        fs::write(place.directory.join("secret"), vec![0; 8 << 20]).unwrap();
+        std::os::unix::fs::symlink(place.directory.join("secret"), place.pool().join("link")).unwrap();
+        let clone_of = |name: &str, base: &str| {
+            let mut disk = disk(name);
+            disk.format = DiskFormat::Qcow2;
+            disk.backing = vec![BackingImage {
+                location: volume(base),
+                format: DiskFormat::Raw,
+            }];
+            disk
+        };
+        let linked = small_with("linked", |fields| fields.disks = vec![clone_of("a", "link")]);
+        let (linked, _) = place.create(linked).await;
+        let failed =
+            |state: &ObservedState| matches!(state, ObservedState::Failed { reason } if reason.contains("link"));
+        place.until_state(linked, failed, SOON).await;
+
+        let cloned = small_with("cloned", |fields| fields.disks = vec![clone_of("b", "base")]);
+        let (cloned, _) = place.create(cloned).await;
+        place.until_running(cloned).await;
+        assert!(base.metadata().unwrap().permissions().readonly());
+        agent.stop().await;
+    });
+}
+
+async fn until_failed(place: &Place, vm: VmId, words: &str) {
+    let failed = |state: &ObservedState| matches!(state, ObservedState::Failed { reason } if reason.contains(words));
+    place.until_state(vm, failed, SOON).await;
+}
+
+#[test]
+fn a_disk_that_was_kept_goes_to_the_first_vm_that_asks_for_it() {
+    at_a_place(async |place| {
+        let agent = place.agent().await;
+        let (old, kept) = with_data(&place, "old").await;
+        let heir = async |name: &str| {
+            let mut disk = disk("root");
+            disk.kept_from = Some(old);
+            let (vm, _) = place.create(small_with(name, |fields| fields.disks = vec![disk])).await;
+            vm
+        };
+        until_failed(&place, heir("early").await, "VM old: that VM is not deleted").await;
+        place.want(old, |record| record.delete().unwrap().keeping_disks()).await;
+        // Does what the controller would do, which does not run here.
+        place.write(Transaction::new().forget_vm(old, &place.vm(old))).await;
+
+        let first = heir("first").await;
+        place.until_running(first).await;
+        assert_eq!(fs::read(place.pool().join(format!("root.{first}"))).unwrap()[0], DATA);
+        assert!(!kept.exists());
+        until_failed(&place, heir("second").await, "another VM has taken it over").await;
+        // The volume belongs to this VM from now on.
+        stop(&place, first).await;
+        start(&place, first).await;
+        place.until_running(first).await;
+        agent.stop().await;
+    });
+}
+
+#[test]
+fn a_volume_is_found_in_its_pool_and_not_removed_while_a_qemu_has_it_open() {
+    at_a_place(async |place| {
+        let agent = place.agent().await;
+        let volumes = agent.volumes();
+        let spec = small_with("db", |fields| fields.disks = vec![disk("root")]);
+        let (vm, _) = place.create(spec).await;
+        place.until_running(vm).await;
+        fs::write(place.pool().join("debian"), "an image").unwrap();
+        let (found, missing) = volumes.list(None).await;
+        assert!(missing.is_empty(), "{missing:?}");
+        let volume = disk("root").own_volume().unwrap();
+        assert_eq!(found.len(), 1, "{found:?}");
+        assert_eq!((&found[0].volume, found[0].vm), (&volume, vm));
+        assert_eq!(found[0].size_bytes, Some(8 << 20));
+
+        let refused = volumes.has_unused(&volume, vm).await.unwrap_err();
+        assert!(refused.to_string().contains("in use by another process"), "{refused}");
+        stop(&place, vm).await;
+        assert!(volumes.has_unused(&volume, vm).await.unwrap());
+        let tpm = place.pool().join(format!("tpm.{vm}.state"));
+        let other = place.pool().join(format!("data.{vm}"));
+        fs::create_dir(&tpm).unwrap();
+        fs::write(&other, "").unwrap();
+        volumes.remove(&volume, vm, true).await.unwrap();
+        assert!(!volumes.has_unused(&volume, vm).await.unwrap());
+        // The rest of a VM that is gone goes with its last disk.
+        assert!(tpm.exists());
+        let last = disk("data").own_volume().unwrap();
+        volumes.remove(&last, vm, true).await.unwrap();
+        assert!(!tpm.exists() && !other.exists());
+        agent.stop().await;
+    });
+}
+
+#[test]
+fn no_clone_is_made_of_a_disk_that_a_vm_writes() {
+    at_a_place(async |place| {
+        let agent = place.agent().await;
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().canonicalize().unwrap().join("data");
+        fs::write(&file, vec![0; 8 << 20]).unwrap();
+        let location = DiskLocation::File { path: file.clone() };
+        let mut data = disk("data");
+        data.location = location.clone();
+        let (writer, _) = place.create(small_with("db", |fields| fields.disks = vec![data])).await;
+        place.until_running(writer).await;
+        // The rule also applies while no process has the file open.
+        stop(&place, writer).await;
+        let mut clone = disk("clone");
+        clone.format = DiskFormat::Qcow2;
+        clone.backing = vec![BackingImage {
+            location,
+            format: DiskFormat::Raw,
+        }];
+        let (clone, _) = place
+            .create(small_with("clone", |fields| fields.disks = vec![clone]))
+            .await;
+        until_failed(&place, clone, "which VM db writes").await;
+        assert!(!file.metadata().unwrap().permissions().readonly());
+        start(&place, writer).await;
+        place.until_running(writer).await;
+        agent.stop().await;
+    });
+}
+
+#[test]
+fn whoever_waits_for_the_end_of_a_vm_is_told_that_its_pool_is_away() {
+    at_a_place(async |place| {
+        let agent = place.agent().await;
+        let (vm, file) = with_data(&place, "db").await;
+        let away = place.directory.join("away");
+        fs::rename(place.pool(), &away).unwrap();
+        let deletion = place.ask(vm, OperationKind::Delete, SOON).await;
+        place.want(vm, |record| record.delete().unwrap()).await;
+        let told = |view: &ClusterView| {
+            let step = &view.operations.get(&deletion)?.value.step;
+            step.starts_with("its disks are not removed yet: pool default is not there")
+                .then_some(())
+        };
+        place.until("told why it waits", SOON, told).await;
+        fs::rename(&away, place.pool()).unwrap();
+        until_without_volumes(&place, vm).await;
+        assert!(!file.exists());
+        agent.stop().await;
+    });
+}

@@ -1,0 +1,110 @@
+//! The UEFI variables of a VM are beside its first disk, and share its fate.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::PathBuf;
+
+use plasmavmc_kvm::argv::UefiFirmware;
+use plasmavmc_types::{AttemptId, Disk, Firmware, Generation, VmId, VmSpec, Volume};
+use uuid::Uuid;
+
+use super::disks::{disk, stop, until_without_volumes};
+use super::place::{Place, at_a_place, small_with};
+use crate::agent::prepare::{Provisioner, Start};
+
+fn uefi(disks: Vec<Disk>) -> VmSpec {
+    small_with("db", |fields| {
+        fields.memory_mb = 64;
+        fields.firmware = Firmware::Uefi { secure_boot: false };
+        fields.disks = disks;
+    })
+}
+
+pub(super) fn first_start(disks: Vec<Disk>) -> Start {
+    Start {
+        id: VmId::from_uuid(Uuid::new_v4()),
+        attempt: AttemptId::from_uuid(Uuid::new_v4()),
+        leased: None,
+        generation: Generation::FIRST,
+        spec: uefi(disks),
+        made: BTreeSet::new(),
+    }
+}
+
+/// A host with a firmware whose variables are only a word.
+async fn host(place: &Place) -> Provisioner {
+    let template = place.directory.join("template");
+    fs::write(&template, "empty").unwrap();
+    let mut host = place.provisioner().await;
+    host.uefi.plain = Some(UefiFirmware {
+        code: template.clone(),
+        vars_template: template,
+    });
+    host
+}
+
+/// Checks where the variables of a VM are, and what is in them.
+async fn check(host: &Provisioner, start: &Start, file: PathBuf, text: &str) {
+    assert_eq!(host.uefi_vars(start).await.unwrap().as_ref(), Some(&file));
+    assert_eq!(fs::read_to_string(&file).unwrap(), text);
+}
+
+#[test]
+fn boot_entries_are_there_on_every_host_that_has_the_disk() {
+    at_a_place(async |place| {
+        let mut host = host(&place).await;
+        let mut start = first_start(vec![disk("root")]);
+        let file = place.pool().join(format!("uefi-vars.{}", start.id));
+        check(&host, &start, file.clone(), "empty").await;
+        fs::write(&file, "entry").unwrap();
+        start.made = start.spec.own_volumes();
+        // Another host shares only the pool.
+        host.config.state = place.directory.join("other-host");
+        check(&host, &start, file.clone(), "entry").await;
+        // The VM starts although they are lost.
+        fs::remove_file(&file).unwrap();
+        check(&host, &start, file, "empty").await;
+    });
+}
+
+#[test]
+fn boot_entries_move_to_the_first_disk_and_to_the_vm_that_takes_it_over() {
+    at_a_place(async |place| {
+        let host = host(&place).await;
+        let mut start = first_start(Vec::new());
+        let on_host = host.uefi_vars_of(start.id);
+        check(&host, &start, on_host.clone(), "empty").await;
+        fs::write(&on_host, "entry").unwrap();
+        start.spec = uefi(vec![disk("root")]);
+        let in_pool = place.pool().join(format!("uefi-vars.{}", start.id));
+        check(&host, &start, in_pool.clone(), "entry").await;
+        assert!(!on_host.exists());
+
+        let mut kept = disk("root");
+        kept.kept_from = Some(start.id);
+        let heir = first_start(vec![kept]);
+        let taken = place.pool().join(format!("uefi-vars.{}", heir.id));
+        check(&host, &heir, taken, "entry").await;
+        assert!(!in_pool.exists());
+    });
+}
+
+#[test]
+fn a_vm_boots_with_the_variables_beside_its_disk_and_they_are_deleted_with_it() {
+    at_a_place(async |place| {
+        let agent = place.agent().await;
+        let (vm, _) = place.create(uefi(vec![disk("root")])).await;
+        place.until_running(vm).await;
+        let file = place.pool().join(format!("uefi-vars.{vm}"));
+        let pool = disk("root").own_volume().unwrap().pool;
+        let (vars, _) = Volume::of_file(&pool, &format!("uefi-vars.{vm}")).unwrap();
+        let refused = agent.volumes().has_unused(&vars, vm).await.unwrap_err();
+        assert!(refused.to_string().contains("in use by another process"), "{refused}");
+        stop(&place, vm).await;
+        assert!(file.exists());
+        place.want(vm, |record| record.delete().unwrap()).await;
+        until_without_volumes(&place, vm).await;
+        assert!(!file.exists());
+        agent.stop().await;
+    });
+}

@@ -1,0 +1,135 @@
+//! The state of a VM's TPM is a directory beside its first volume, so that it moves with the VM from host to host.
+//!
+//! Must never: replace a state that exists. The guest may have encrypted its disks with it.
+
+use std::fs::{DirBuilder, File};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use plasmavmc_disks::context::tpm_state_name;
+use plasmavmc_kvm::image::ImageError;
+use plasmavmc_kvm::refused::{Reason, Refused};
+use plasmavmc_kvm::tpm::Tpm;
+use plasmavmc_types::VmId;
+
+use super::prepare::{Provisioner, Start, StartError};
+
+impl Provisioner {
+    /// Starts the TPM for a QEMU. `None`: the VM has none.
+    pub(super) async fn tpm(&self, start: &Start) -> Result<Option<Tpm>, StartError> {
+        let Some(state) = self.tpm_state(start).await? else {
+            return Ok(None);
+        };
+        let tpm = Tpm::start(&state).await;
+        tpm.map(Some).map_err(|refused| StartError::Refused(vec![refused]))
+    }
+
+    /// The directory with the state of a VM's TPM, which is created if there is none.
+    pub(super) async fn tpm_state(&self, start: &Start) -> Result<Option<PathBuf>, StartError> {
+        if !start.spec.tpm {
+            return Ok(None);
+        }
+        let own = start.spec.disks.iter().filter_map(|disk| {
+            let pool = self.pools.directory(&disk.own_volume()?.pool)?;
+            Some((pool.to_owned(), disk.kept_from))
+        });
+        let own: Vec<(PathBuf, Option<VmId>)> = own.collect();
+        let Some((pool, kept_from)) = own.first().cloned() else {
+            let refused = Refused::new("tpm", Reason::NoVolume);
+            return Err(StartError::Refused(vec![refused]));
+        };
+        // It stays in the pool in which it was created, while the VM has a disk there.
+        let name = tpm_state_name(start.id);
+        let places: Vec<PathBuf> = own.iter().map(|(pool, _)| pool.join(&name)).collect();
+        let earlier = self.pools.below(&start.made).into_iter();
+        let earlier: Vec<PathBuf> = earlier.map(|pool| pool.directory.join(&name)).collect();
+        let kept = kept_from.filter(|_| start.made.is_empty());
+        let kept = kept.map(|deleted| pool.join(tpm_state_name(deleted)));
+        let state = pool.join(name);
+        let wanted = state.clone();
+        let found = tokio::task::spawn_blocking(move || {
+            let places = (places.as_slice(), earlier.as_slice());
+            find_or_create(places, kept.as_deref(), &pool, wanted)
+        });
+        let found = found.await.map_err(|stopped| self.stopped("look at", stopped))?;
+        let (found, is_new) = found.map_err(|source| {
+            let (what, path) = ("make", state);
+            StartError::Image(ImageError::Io { what, path, source })
+        })?;
+        if is_new && !start.made.is_empty() {
+            let (vm, state) = (start.id, found.display());
+            tracing::warn!(%vm, %state, "there is no state of its TPM: the VM gets a new TPM");
+        }
+        Ok(Some(found))
+    }
+}
+
+/// Returns the directory, and whether it is new. `earlier` are the places beside disks that the VM may no longer have.
+/// May hang with its storage.
+fn find_or_create(
+    (places, earlier): (&[PathBuf], &[PathBuf]),
+    kept: Option<&Path>,
+    pool: &Path,
+    wanted: PathBuf,
+) -> io::Result<(PathBuf, bool)> {
+    if let Some(found) = places.iter().find(|place| place.is_dir()) {
+        return Ok((found.clone(), false));
+    }
+    if let Some(left) = earlier.iter().find(|place| place.is_dir()) {
+        move_state(left, &wanted, pool)?;
+        return Ok((wanted, false));
+    }
+    let kept = kept.filter(|kept| kept.is_dir());
+    match kept {
+        Some(kept) => fs::rename(kept, &wanted)?,
+        None => DirBuilder::new().mode(0o700).create(&wanted)?,
+    }
+    File::open(pool)?.sync_all()?;
+    Ok((wanted, kept.is_none()))
+}
+
+/// Moves a state to another pool, which may be another file system.
+fn move_state(from: &Path, to: &Path, pool: &Path) -> io::Result<()> {
+    let partial = to.with_extension("partial");
+    // A crash may have left one.
+    let _ = fs::remove_dir_all(&partial);
+    DirBuilder::new().mode(0o700).create(&partial)?;
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let copy = partial.join(entry.file_name());
+        fs::copy(entry.path(), &copy)?;
+        File::open(&copy)?.sync_all()?;
+    }
+    File::open(&partial)?.sync_all()?;
+    fs::rename(&partial, to)?;
+    File::open(pool)?.sync_all()?;
+    // If this fails, it stays until the VM is deleted.
+    let _ = fs::remove_dir_all(from);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_state_is_found_beside_a_disk_that_the_vm_no_longer_has_and_moves() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        for name in ["old", "new", "old/tpm.1.state"] {
+            fs::create_dir(path(name)).unwrap();
+        }
+        fs::write(path("old/tpm.1.state/key"), "secret").unwrap();
+        let wanted = path("new/tpm.1.state");
+        let earlier = [wanted.clone(), path("old/tpm.1.state")];
+        for _ in 0..2 {
+            let places = (std::slice::from_ref(&wanted), earlier.as_slice());
+            let found = find_or_create(places, None, &path("new"), wanted.clone()).unwrap();
+            assert_eq!(found, (wanted.clone(), false));
+            assert_eq!(fs::read_to_string(wanted.join("key")).unwrap(), "secret");
+        }
+        assert!(!path("old/tpm.1.state").exists());
+        assert_eq!(fs::read_dir(path("new")).unwrap().count(), 1);
+    }
+}

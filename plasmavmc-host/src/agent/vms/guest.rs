@@ -1,0 +1,181 @@
+//! What the agent of a guest says about it: its addresses, and how cloud-init ended.
+//!
+//! Must never: take more from a guest than a status holds.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use plasmavmc_kvm::qga::Agent;
+use plasmavmc_types::{AgentHealth, GuestFacts, MacAddress, NicNetwork, VmSpec};
+use serde::Deserialize;
+use serde_json::Value;
+
+/// cloud-init writes this file when its last stage has ended, and each boot begins without it.
+const CLOUD_INIT_RESULT: &str = "/run/cloud-init/result.json";
+const MAX_RESULT_BYTES: usize = 64 << 10;
+
+/// What is known of a guest.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct GuestSeen {
+    pub agent: AgentHealth,
+    pub facts: GuestFacts,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+struct Interface {
+    hardware_address: Option<String>,
+    #[serde(default)]
+    ip_addresses: Vec<InterfaceAddress>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+struct InterfaceAddress {
+    ip_address: String,
+}
+
+#[derive(Deserialize)]
+struct CloudInitResult {
+    v1: CloudInitStages,
+}
+
+#[derive(Deserialize)]
+struct CloudInitStages {
+    #[serde(default)]
+    errors: Vec<String>,
+}
+
+/// Asks an agent that has just answered. What it does not say now stays as it was known.
+pub async fn ask(agent: &Agent, spec: &VmSpec, known: &GuestFacts, within: Duration) -> GuestFacts {
+    let mut facts = known.clone();
+    let interfaces = agent.execute_raw("guest-network-get-interfaces", Value::Null, within);
+    if let Some(addresses) = interfaces.await.ok().and_then(|said| addresses_in(said, spec)) {
+        facts.addresses = addresses;
+    }
+    if spec.cloud_init.is_some() && facts.cloud_init_errors.is_none() {
+        let result = agent.read_file(CLOUD_INIT_RESULT, MAX_RESULT_BYTES, within).await;
+        facts.cloud_init_errors = result.ok().and_then(|file| errors_in(&file.bytes));
+    }
+    facts
+}
+
+/// Whether everything is known that a guest says once it has booted.
+pub fn is_complete(facts: &GuestFacts, spec: &VmSpec) -> bool {
+    let has_address = !facts.addresses.is_empty() || cards(spec).next().is_none();
+    has_address && (facts.cloud_init_errors.is_some() || spec.cloud_init.is_none())
+}
+
+/// The network cards that others can reach.
+fn cards(spec: &VmSpec) -> impl Iterator<Item = MacAddress> {
+    let nics = spec.nics.iter().filter(|nic| nic.network != NicNetwork::User);
+    nics.map(|nic| nic.mac)
+}
+
+/// The addresses of the VM's own cards. Containers in the guest have others, which nobody outside can use.
+fn addresses_in(said: Value, spec: &VmSpec) -> Option<BTreeSet<IpAddr>> {
+    let interfaces: Vec<Interface> = serde_json::from_value(said).ok()?;
+    let is_own = |interface: &Interface| {
+        let text = interface.hardware_address.as_deref().unwrap_or_default();
+        let mac = text.parse::<MacAddress>();
+        mac.is_ok_and(|mac| cards(spec).any(|card| card == mac))
+    };
+    let own = interfaces.into_iter().filter(is_own);
+    let addresses = own.flat_map(|interface| interface.ip_addresses);
+    let addresses = addresses.filter_map(|address| address.ip_address.parse::<IpAddr>().ok());
+    let usable = addresses.filter(|address| match address {
+        IpAddr::V4(address) => !address.is_link_local(),
+        IpAddr::V6(address) => !address.is_unicast_link_local(),
+    });
+    Some(usable.take(GuestFacts::MAX_ADDRESSES).collect())
+}
+
+/// The errors in the result of cloud-init; `None`: it cannot be read yet.
+fn errors_in(result: &[u8]) -> Option<Vec<String>> {
+    let result: CloudInitResult = serde_json::from_slice(result).ok()?;
+    let errors = result.v1.errors.iter().take(GuestFacts::MAX_ERRORS);
+    Some(errors.map(|error| shortened(error)).collect())
+}
+
+/// One line that fits into a status.
+fn shortened(error: &str) -> String {
+    let line = error.replace(char::is_control, " ");
+    let mut line = line.split_whitespace().collect::<Vec<_>>().join(" ");
+    line.truncate(line.floor_char_boundary(GuestFacts::MAX_ERROR_BYTES));
+    line
+}
+
+#[cfg(test)]
+mod tests {
+    use plasmavmc_store::samples::{label, record};
+    use plasmavmc_types::{CloudInit, Nic, UserName};
+    use serde_json::json;
+
+    use super::*;
+
+    fn spec() -> VmSpec {
+        let card =
+            |name: &str, last, network| Nic::new(label(name), MacAddress::new([2, 0, 0, 0, 0, last]).unwrap(), network);
+        let spec = record(1).spec().edit(|fields| {
+            fields.nics = vec![
+                card("net0", 1, NicNetwork::Named(label("lan"))),
+                card("net1", 2, NicNetwork::User),
+            ];
+            fields.cloud_init = Some(CloudInit::new(UserName::new("me").unwrap()));
+        });
+        spec.unwrap()
+    }
+
+    #[test]
+    fn only_addresses_count_under_which_others_reach_the_guest() {
+        let interface = |mac: &str, addresses: &[&str]| {
+            let addresses = addresses
+                .iter()
+                .map(|address| json!({ "ip-address": address, "prefix": 24 }));
+            json!({ "name": "x", "hardware-address": mac, "ip-addresses": addresses.collect::<Vec<_>>() })
+        };
+        let said = json!([
+            { "name": "lo", "ip-addresses": [{ "ip-address": "127.0.0.1" }] },
+            interface("02:00:00:00:00:01", &["192.168.1.20", "169.254.1.1", "fe80::1", "2001:db8::1"]),
+            interface("02:00:00:00:00:02", &["10.0.2.15"]),
+            interface("02:42:00:00:00:03", &["172.17.0.1"]),
+            { "name": "down", "hardware-address": "02:00:00:00:00:01" },
+        ]);
+        let found = addresses_in(said, &spec()).unwrap();
+        let found: Vec<String> = found.iter().map(ToString::to_string).collect();
+        assert_eq!(found, ["192.168.1.20", "2001:db8::1"]);
+        assert_eq!(addresses_in(json!("what?"), &spec()), None);
+    }
+
+    #[test]
+    fn the_end_of_cloud_init_is_known_with_its_errors() {
+        let check = |result: &str, expected: Option<&[&str]>| {
+            let found = errors_in(result.as_bytes());
+            let found: Option<Vec<&str>> = found.as_ref().map(|errors| errors.iter().map(String::as_str).collect());
+            assert_eq!(found.as_deref(), expected, "{result}");
+        };
+        check(
+            r#"{"v1": {"datasource": "DataSourceNoCloud", "errors": []}}"#,
+            Some(&[]),
+        );
+        check(r#"{"v1": {"errors": ["it\n failed"]}}"#, Some(&["it failed"]));
+        check(r#"{"v1": {"err"#, None);
+        let long = json!({ "v1": { "errors": vec!["ä".repeat(1000); 99] } }).to_string();
+        let errors = errors_in(long.as_bytes()).unwrap();
+        assert_eq!(
+            (errors.len(), errors[0].len()),
+            (GuestFacts::MAX_ERRORS, GuestFacts::MAX_ERROR_BYTES)
+        );
+    }
+
+    #[test]
+    fn a_guest_has_said_everything_once_it_has_an_address_and_cloud_init_has_ended() {
+        let mut facts = GuestFacts::default();
+        assert!(!is_complete(&facts, &spec()));
+        facts.addresses.insert([192, 168, 1, 20].into());
+        assert!(!is_complete(&facts, &spec()));
+        facts.cloud_init_errors = Some(Vec::new());
+        assert!(is_complete(&facts, &spec()));
+    }
+}

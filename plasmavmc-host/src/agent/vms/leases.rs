@@ -1,0 +1,199 @@
+//! Leased VMs are frozen before the deadline, and thawed once it is proven that they are still placed here. A VM can
+//! become leased while it runs, and can stop being leased.
+//!
+//! Must never: thaw a VM without a read of its placement that was sent after a heartbeat of the open session was
+//! committed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use chainfire::kv::{Consistency, Kv};
+use plasmavmc_core::reconcile::{FREEZE_EARLY_MS, Here, Holding, Observed, OwnLease};
+use plasmavmc_disks::pools::storage;
+use plasmavmc_kvm::machine::Machine;
+use plasmavmc_store::chain::chain;
+use plasmavmc_store::clock::{boottime_ms, boottime_us};
+use plasmavmc_store::{Key, failpoint, row};
+use plasmavmc_types::{AttemptId, Epoch, HostId, Incarnation, Placement, VmId};
+use tokio::time::{Instant, timeout};
+
+use super::Vms;
+use super::work::News;
+use crate::agent::prepare::Provisioner;
+
+/// Timeout for the read of the placement.
+const READ_WITHIN: Duration = Duration::from_secs(2);
+const SET_LEASE_AGAIN: Duration = Duration::from_secs(5);
+/// Timeout for creating the claims beside its disks, and for the guard.
+const SET_LEASE_WITHIN: Duration = Duration::from_secs(30);
+/// Timeout for QEMU to answer after a long freeze.
+const THAW_WITHIN: Duration = Duration::from_secs(10);
+
+impl Vms {
+    pub(super) fn own_lease(&self) -> OwnLease {
+        OwnLease {
+            left_ms: self.rights.lease_left_ms(boottime_ms()),
+            voters: *self.parts.voters.borrow(),
+        }
+    }
+
+    /// When leased guests have to be frozen, if any of them executes.
+    pub(super) fn lease_ends(&self) -> Option<Instant> {
+        let executes = self.entries.values().any(|entry| {
+            let seen = entry.holding.as_ref().map(|holding| &holding.seen);
+            let is_due = |seen: &&plasmavmc_core::reconcile::Machine| seen.leased && seen.observed != Observed::Frozen;
+            entry.lease_work.is_none() && seen.filter(is_due).is_some_and(|seen| seen.process.is_some())
+        });
+        let left_ms = self.rights.lease?.left_ms(boottime_ms());
+        let rests_ms = left_ms.saturating_sub(FREEZE_EARLY_MS);
+        // If that time is over, checks again in a moment, for VMs that became leased since.
+        executes.then(|| Instant::now() + Duration::from_millis(rests_ms.max(20)))
+    }
+
+    pub(super) fn mark_leased(&mut self) {
+        let is_leased = |entry: &super::entry::Entry| entry.holding.as_ref().is_some_and(|holding| holding.seen.leased);
+        let leased = self.entries.iter().filter(|(_, entry)| is_leased(entry));
+        let leased: Vec<VmId> = leased.map(|(vm, _)| *vm).collect();
+        self.dirty.extend(leased);
+    }
+
+    /// The guard has frozen the VM.
+    pub(super) fn note_frozen(&mut self, vm: VmId, attempt: AttemptId) {
+        let Some(machine) = self
+            .entries
+            .get(&vm)
+            .and_then(|entry| entry.machine_of(attempt))
+            .cloned()
+        else {
+            return;
+        };
+        let number = self.begin_lease_work(vm, Holding::Freezing);
+        self.spawn(async move {
+            let result = machine.note_frozen().await.map_err(|error| chain(&error));
+            News::Held { vm, number, result }
+        });
+    }
+
+    pub(super) fn freeze(&mut self, vm: VmId, machine: Machine) {
+        tracing::warn!(%vm, "this host loses its lease: holding it still");
+        let number = self.begin_lease_work(vm, Holding::Freezing);
+        self.spawn(async move {
+            let frozen = failpoint::FREEZE.around(machine.freeze()).await;
+            let result = frozen.map_err(|error| chain(&error));
+            News::Held { vm, number, result }
+        });
+    }
+
+    pub(super) fn thaw(&mut self, vm: VmId, machine: Machine, incarnation: Incarnation, epoch: Epoch) {
+        let number = self.begin_lease_work(vm, Holding::Thawing);
+        let (kv, host) = (Arc::clone(&self.parts.kv), self.parts.host);
+        let provisioner = Arc::clone(&self.parts.provisioner);
+        self.spawn(async move {
+            let result = prove_and_thaw(&*kv, &provisioner, (vm, host, incarnation), machine, epoch).await;
+            News::Held { vm, number, result }
+        });
+    }
+
+    /// Changes whether a running VM is leased.
+    pub(super) fn set_lease(&mut self, vm: VmId, machine: Machine, leased: Option<Incarnation>, here: &Here) {
+        let rests_until = self.entries.get(&vm).and_then(|entry| entry.lease_rests_until);
+        if let Some(until) = rests_until.filter(|until| *until > Instant::now()) {
+            return self.look_at(vm, until);
+        }
+        let record = here.vms.get(&vm).and_then(|vm| vm.stored.record.as_ref());
+        let Some(spec) = record.map(|record| record.value.spec().clone()) else {
+            return;
+        };
+        let number = self.begin_lease_work(vm, Holding::Leasing);
+        let (provisioner, room) = (Arc::clone(&self.parts.provisioner), Arc::clone(&self.launches));
+        self.spawn(async move {
+            let set = async {
+                let lease = match leased {
+                    Some(incarnation) => {
+                        // While the storage does not answer, this takes no slot from other VMs.
+                        let places = storage::below(&spec, provisioner.pools());
+                        let answers = provisioner.storage.answers(&places).await;
+                        answers.map_err(|silence| silence.to_string())?;
+                        // The semaphore is never closed.
+                        let _room = room.acquire().await.ok();
+                        let claimed = provisioner.claim(vm, incarnation, &spec).await;
+                        Some(claimed.map_err(|error| chain(&error))?)
+                    }
+                    None => None,
+                };
+                // This number is also higher than those of the previous server process.
+                let order = boottime_us();
+                let set = provisioner
+                    .kvm
+                    .guard_client
+                    .set_lease(machine.key(), lease.as_ref(), order);
+                set.await.map_err(|error| chain(&error))?;
+                machine.note_lease(lease.is_some()).await.map_err(|error| chain(&error))
+            };
+            let late = Err("its storage, or the guard, does not answer yet".to_owned());
+            let result = timeout(SET_LEASE_WITHIN, set).await.unwrap_or(late);
+            News::Held { vm, number, result }
+        });
+    }
+
+    fn begin_lease_work(&mut self, vm: VmId, holding: Holding) -> u64 {
+        let number = self.number();
+        self.entries.entry(vm).or_default().lease_work = Some((holding, number));
+        number
+    }
+
+    pub(super) fn held(&mut self, vm: VmId, number: u64, result: Result<(), String>) {
+        self.dirty.insert(vm);
+        let Some(entry) = self.entries.get_mut(&vm) else { return };
+        if let Some(holding) = &mut entry.holding {
+            holding.refresh();
+        }
+        let Some((what, _)) = entry.lease_work.take_if(|(_, ours)| *ours == number) else {
+            return;
+        };
+        match (what, result) {
+            (Holding::Leasing, Ok(())) => entry.lease_unsure = false,
+            (Holding::Thawing, Ok(())) => tracing::info!(%vm, "it goes on"),
+            (_, Ok(())) => {}
+            (Holding::Leasing, Err(error)) => {
+                entry.lease_unsure = true;
+                entry.lease_rests_until = Some(Instant::now() + SET_LEASE_AGAIN);
+                tracing::warn!(%vm, error, "whether it is leased stays as it is");
+            }
+            (_, Err(error)) => {
+                tracing::warn!(%vm, error, "it stays frozen");
+                self.rest(vm);
+            }
+        }
+    }
+}
+
+/// Reads where the VM is placed, and thaws it if that is this host.
+async fn prove_and_thaw(
+    kv: &dyn Kv,
+    provisioner: &Provisioner,
+    (vm, host, incarnation): (VmId, HostId, Incarnation),
+    machine: Machine,
+    epoch: Epoch,
+) -> Result<(), String> {
+    let read = timeout(READ_WITHIN, kv.get(row(&Key::Placement(vm)), Consistency::Linearizable)).await;
+    let answer = read.map_err(|_| "where it is placed could not be read in time".to_owned())?;
+    let stored = answer.map_err(|error| chain(&error))?.kv;
+    let Some(stored) = stored else {
+        return Err("nothing is stored of its placement, which proves nothing".to_owned());
+    };
+    let placement = serde_json::from_slice::<Placement>(&stored.value).map_err(|error| chain(&error))?;
+    if placement.host != host || placement.incarnation != incarnation {
+        return Err(format!(
+            "it is placed on host {} as incarnation {}",
+            placement.host, placement.incarnation
+        ));
+    }
+    let thawed = failpoint::THAW
+        .around(provisioner.kvm.guard_client.thaw(machine.key(), epoch))
+        .await;
+    thawed.map_err(|error| chain(&error))?;
+    let thawed = timeout(THAW_WITHIN, machine.thaw()).await;
+    let thawed = thawed.map_err(|_| "QEMU does not answer yet".to_owned())?;
+    thawed.map_err(|error| chain(&error))
+}

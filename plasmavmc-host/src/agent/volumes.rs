@@ -1,0 +1,173 @@
+//! Creates, grows and removes the volumes of a VM, and protects the images that they are clones of.
+//!
+//! Must never happen: a new disk overwrites an existing one, or replaces a missing one; an image changes although disks
+//! are clones of it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use plasmavmc_kvm::argv::{Medium, Placed};
+use plasmavmc_kvm::image::{ImageError, VerifiedDisk, protect};
+use plasmavmc_kvm::machine::MachineError;
+use plasmavmc_kvm::refused::{Reason, Refused};
+use plasmavmc_store::failpoint;
+use plasmavmc_types::{Disk, DiskLocation, VmId, VmSpec, Volume};
+
+use super::prepare::{Provisioner, Start, StartError};
+
+impl Provisioner {
+    /// Creates the volumes that were never created, after everything else about the VM has been checked.
+    pub async fn make_disks(&self, start: &Start) -> Result<(), StartError> {
+        let Start { spec, made, .. } = start;
+        let facts = self.facts(spec).await?;
+        // Fails if a pool is not mounted, so that nothing is copied into an empty directory.
+        let placed = self.place(start).await?;
+        self.provide_images(spec).await?;
+        let is_new = |disk: &Disk| disk.own_volume().is_some_and(|volume| !made.contains(&volume));
+        let is_kept = |disk: &Disk| is_new(disk) && disk.kept_from.is_some();
+        for disk in spec.disks.iter().filter(|disk| is_kept(disk)) {
+            if let Some(deleted) = disk.kept_from {
+                // An image may still be made from it, as it was when its VM was deleted.
+                self.images.check_unread(deleted)?;
+            }
+            self.check_kept(start.id, disk, &placed).await?;
+        }
+        if let Some(incarnation) = start.leased {
+            self.claim(start.id, incarnation, spec).await?;
+        }
+        let is_missing = |disk: &Disk| is_new(disk) && !is_kept(disk);
+        let rest = spec.edit(|fields| {
+            let missing = fields.disks.iter().filter(|disk| is_missing(disk));
+            let missing: Vec<_> = missing.map(|disk| disk.name.clone()).collect();
+            fields.boot_order.retain(|name| !missing.contains(name));
+            fields.disks.retain(|disk| !is_missing(disk));
+        });
+        let rest = rest.map_err(|invalid| StartError::Machine(MachineError::Invalid(invalid)))?;
+        self.check(&rest, &facts, &placed).await?;
+        self.check_bases(spec).await?;
+        for (index, disk) in spec.disks.iter().enumerate().filter(|(_, disk)| is_missing(disk)) {
+            if let DiskLocation::Volume { pool, .. } = &disk.location {
+                let (pools, pool) = (Arc::clone(&self.pools), pool.clone());
+                let settled = tokio::task::spawn_blocking(move || pools.settle(&pool)).await;
+                settled.map_err(|stopped| self.stopped("mark", stopped))??;
+            }
+            failpoint::DISK.around(self.make_disk(index, disk, &placed)).await?;
+        }
+        // Last, because if an earlier step fails, the kept volumes stay available to the next VM that asks for them.
+        for disk in spec.disks.iter().filter(|disk| is_kept(disk)) {
+            self.take_over(disk, start.id).await?;
+        }
+        self.uefi_vars(start).await?;
+        self.tpm_state(start).await?;
+        Ok(())
+    }
+
+    /// Grows the volumes of a stopped VM to their wanted sizes.
+    pub(super) async fn grow_volumes(&self, spec: &VmSpec, placed: &Placed) -> Result<(), StartError> {
+        let volumes = spec
+            .disks
+            .iter()
+            .enumerate()
+            .filter(|(_, disk)| disk.own_volume().is_some());
+        for (index, disk) in volumes {
+            let field = format!("disks[{index}].size_mb");
+            let resolved = placed.resolve(&field, &disk.location);
+            let (path, _) = resolved.map_err(|refused| StartError::Refused(vec![refused]))?;
+            self.qemu_img.resize(&field, path, disk.format, disk.size_mb).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes the volumes of a deleted VM.
+    pub async fn remove_disks(&self, id: VmId, volumes: BTreeSet<Volume>) -> Result<(), StartError> {
+        let places = self.pools.below(&volumes);
+        self.storage.answers(&places).await?;
+        let pools = Arc::clone(&self.pools);
+        let removes = tokio::task::spawn_blocking(move || pools.remove(id, &volumes));
+        tokio::select! {
+            silence = self.storage.falls_silent(&places) => Err(silence.into()),
+            removed = removes => Ok(removed.map_err(|stopped| self.stopped("clear", stopped))??),
+        }
+    }
+
+    async fn make_disk(&self, index: usize, disk: &Disk, placed: &Placed) -> Result<(), StartError> {
+        let field = format!("disks[{index}]");
+        let location = format!("{field}.location");
+        let (path, _) = placed
+            .resolve(&location, &disk.location)
+            .map_err(|refused| StartError::Refused(vec![refused]))?;
+        let made = match disk.backing.first() {
+            Some(image) => {
+                let below = format!("{field}.backing[0].location");
+                let (base, _) = placed
+                    .resolve(&below, &image.location)
+                    .map_err(|refused| StartError::Refused(vec![refused]))?;
+                let base = (base, image.format);
+                let made = self.qemu_img.clone_linked(&below, path, base, Some(disk.size_mb)).await;
+                made.map_err(|error| name_field(error, &field))
+            }
+            None => self.qemu_img.create(&location, path, disk.format, disk.size_mb).await,
+        };
+        match made {
+            // Another attempt has already created it; preflight checks whether it is the right one.
+            Err(ImageError::Refused(Refused {
+                reason: Reason::Exists { .. },
+                ..
+            })) => Ok(()),
+            made => Ok(made?),
+        }
+    }
+}
+
+/// Most errors of a clone are about its base image, and already name that field. The others are about the new disk.
+fn name_field(error: ImageError, disk: &str) -> ImageError {
+    let ImageError::Refused(Refused { field, reason }) = error else {
+        return error;
+    };
+    let field = match reason {
+        Reason::WouldShrink { .. } => format!("{disk}.size_mb"),
+        Reason::NoSpace { .. } | Reason::Exists { .. } => format!("{disk}.location"),
+        _ => field,
+    };
+    ImageError::Refused(Refused { field, reason })
+}
+
+/// Fails if a volume that was created is missing. It is not created again: the guest would find a blank disk.
+pub async fn find_volumes(start: &Start, placed: &Placed) -> Result<(), StartError> {
+    for disk in &start.spec.disks {
+        let image = placed.images.iter().find(|image| image.location == disk.location);
+        let (Some(volume), Some(image)) = (disk.own_volume(), image) else {
+            continue;
+        };
+        let look = tokio::fs::symlink_metadata(&image.path).await;
+        if matches!(look, Err(error) if error.kind() == std::io::ErrorKind::NotFound) {
+            let path = image.path.clone();
+            return Err(StartError::VolumeGone { volume, path });
+        }
+    }
+    Ok(())
+}
+
+/// Adds the layers of a disk that is in use on another host. Only its headers can be checked.
+pub async fn with_layers(placed: Placed, disk: &Disk) -> Result<Placed, StartError> {
+    let verified = VerifiedDisk::check(disk, &placed).await;
+    let verified = verified.map_err(|refused| StartError::Refused(vec![refused]))?;
+    Ok(match verified.layers() {
+        [] => placed,
+        [_] if disk.read_only => placed,
+        layers @ [written, ..] => placed.with_files(&disk.location, &written.path, layers),
+    })
+}
+
+/// Write-protects the base images of disks, because they must not change any more.
+pub async fn protect_bases(spec: &VmSpec, placed: &Placed) {
+    let bases = spec.disks.iter().flat_map(|disk| &disk.backing);
+    for base in bases {
+        let image = placed.images.iter().find(|image| image.location == base.location);
+        if let Some(image) = image.filter(|image| image.medium == Medium::File)
+            && let Err(error) = protect(&image.path).await
+        {
+            tracing::warn!(file = %image.path.display(), %error, "disks are clones of it, and it can still be written");
+        }
+    }
+}

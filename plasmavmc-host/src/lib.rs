@@ -1,0 +1,14 @@
+//! One host of the cluster.
+//!
+//! ```text
+//!   agent    the session, the loop of the VMs, networks, guests, migration
+//!   node     the service Node: what this host does for the API of any server
+//!   package  checks and installs a new version
+//! ```
+//! Must never: write without a session, or end a QEMU because the server stops.
+
+#![forbid(unsafe_code)]
+
+pub mod agent;
+pub mod node;
+pub mod package;

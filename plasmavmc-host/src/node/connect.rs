@@ -1,0 +1,327 @@
+//! TCP connections to the guests on this host, and to their screens.
+//!
+//! Must never: take more from one side than the other has room for.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use futures::{Stream, StreamExt, future};
+use plasmavmc_api::connect::{Output, PIECE_BYTES, QUEUE, TAKEN_WITHIN, Target, first_of};
+use plasmavmc_api::console::no_connection;
+use plasmavmc_api::error::ApiError;
+use plasmavmc_api::shares::Share;
+use plasmavmc_core::ready::shares_its_card;
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_proto::api::{ConnectRequest, ConnectResponse};
+use plasmavmc_store::chain::chain;
+use plasmavmc_store::task;
+use plasmavmc_types::{HostId, VmId};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Status, Streaming};
+
+use super::Host;
+
+/// How long to try to connect: a guest may still be booting.
+const CONNECT_WITHIN: Duration = Duration::from_secs(10);
+
+const TRY_AGAIN: Duration = Duration::from_millis(200);
+
+/// What goes to the client; `None` ends the response.
+type Said = Option<Result<ConnectResponse, Status>>;
+
+/// Connects to a guest on this host.
+pub async fn here(place: &Host, permit: Share, mut input: Streaming<ConnectRequest>) -> Result<Output, ApiError> {
+    let (first, target) = first_of(&mut input).await?;
+    let vm = place
+        .backend
+        .cache
+        .read(|view| place.backend.find_vm(view, &first.id))?;
+    open(place, permit, vm, target, first, input).await
+}
+
+async fn open(
+    place: &Host,
+    permit: Share,
+    vm: VmId,
+    target: Target,
+    first: ConnectRequest,
+    input: impl Stream<Item = Result<ConnectRequest, Status>> + Unpin + Send + 'static,
+) -> Result<Output, ApiError> {
+    let called = first.id.clone();
+    // Without its QEMU, the address could lead to a machine outside of the cluster. The console ends with QEMU.
+    let attached = place.consoles.attach(vm);
+    let mut attached = attached.map_err(|error| no_connection(&called, &error.to_string()))?;
+    let stop = place.backend.stop.clone();
+    let end = async move {
+        tokio::select! {
+            () = stop.cancelled() => ApiError::Stopping,
+            () = async { while attached.next().await.is_some() {} } => no_connection(&called, "its QEMU has ended"),
+        }
+    };
+    match target {
+        Target::Port(port) => {
+            let guest = reach_port(place, vm, &first.id, port).await?;
+            Ok(relay(guest, permit, first, input, end))
+        }
+        Target::Screen => {
+            let screen = place.consoles.screen(vm);
+            let screen = screen.map_err(|error| no_connection(&first.id, &chain(&error)))?;
+            Ok(relay(screen, permit, first, input, end))
+        }
+    }
+}
+
+/// Connects to a port of a guest on this host. `called` is the VM as the client named it.
+async fn reach_port(place: &Host, vm: VmId, called: &str, port: u16) -> Result<TcpStream, ApiError> {
+    let host = place.backend.host;
+    let address = place.backend.cache.read(|view| address_of(view, host, vm));
+    let address = address.map_err(|why| no_connection(called, &why))?;
+    let reached = tokio::select! {
+        () = place.backend.stop.cancelled() => return Err(ApiError::Stopping),
+        reached = reach((address, port).into(), CONNECT_WITHIN) => reached,
+    };
+    reached.map_err(|error| {
+        let kind = error.kind();
+        let remedy = format!("is the service running? Check on the console of {called}");
+        no_connection(called, &format!("nothing answers at port {port} ({kind}); {remedy}"))
+    })
+}
+
+/// The first address in a private network of a VM on this host. If it has none, the error says how to reach it.
+fn address_of(view: &ClusterView, host: HostId, vm: VmId) -> Result<Ipv4Addr, String> {
+    let record = view.vms.get(&vm).and_then(|vm| vm.record.as_ref());
+    let address = record.and_then(|record| record.value.spec().nics.iter().find_map(|nic| nic.address));
+    address.ok_or_else(|| {
+        let way = "it has no card in a private network; connect directly to the address that your router gave it \
+                   (the list of VMs shows it once the guest agent answers)";
+        match shares_its_card(view, host, vm) {
+            Some(host) => format!("{way}, but not from {host}: a host does not reach a VM on its own network card"),
+            None => way.to_owned(),
+        }
+    })
+}
+
+/// Connects to a guest. Every failure may mean that it is still booting, so there is another try until the deadline.
+async fn reach(guest: SocketAddr, within: Duration) -> io::Result<TcpStream> {
+    let deadline = Instant::now() + within;
+    loop {
+        let error = match timeout_at(deadline, TcpStream::connect(guest)).await? {
+            Ok(stream) => {
+                stream.set_nodelay(true)?;
+                return Ok(stream);
+            }
+            Err(error) => error,
+        };
+        if Instant::now() + TRY_AGAIN >= deadline {
+            return Err(error);
+        }
+        sleep(TRY_AGAIN).await;
+    }
+}
+
+/// Copies bytes both ways until both sides have closed, or until `end` says why it ends.
+fn relay(
+    guest: impl AsyncRead + AsyncWrite + Send + 'static,
+    permit: Share,
+    first: ConnectRequest,
+    input: impl Stream<Item = Result<ConnectRequest, Status>> + Unpin + Send + 'static,
+    end: impl Future<Output = ApiError> + Send + 'static,
+) -> Output {
+    let (sender, output) = mpsc::channel(QUEUE);
+    task::spawn(async move {
+        let _permit = permit;
+        let reason = tokio::select! {
+            reason = end => reason,
+            copied = copy(guest, first.data, input, &sender) => match copied {
+                Ok(()) => return,
+                Err(error) => no_connection(&first.id, &format!("the connection broke ({})", error.kind())),
+            },
+        };
+        // A client that has disconnected needs no reason.
+        let _ = sender.send(Some(Err(reason.into()))).await;
+    });
+    let output = ReceiverStream::new(output);
+    output.scan((), |_, said| future::ready(said)).boxed()
+}
+
+/// Returns once both sides have closed, or one is gone.
+async fn copy(
+    guest: impl AsyncRead + AsyncWrite,
+    first: Vec<u8>,
+    input: impl Stream<Item = Result<ConnectRequest, Status>> + Unpin,
+    output: &mpsc::Sender<Said>,
+) -> io::Result<()> {
+    let (from_guest, to_guest) = tokio::io::split(guest);
+    future::try_join(receive(from_guest, output), send(to_guest, first, input)).await?;
+    Ok(())
+}
+
+async fn receive(mut guest: impl AsyncRead + Unpin, output: &mpsc::Sender<Said>) -> io::Result<()> {
+    let client_left = || io::Error::from(io::ErrorKind::BrokenPipe);
+    let mut buffer = vec![0; PIECE_BYTES];
+    loop {
+        let count = tokio::select! {
+            () = output.closed() => return Err(client_left()),
+            count = guest.read(&mut buffer) => count?,
+        };
+        let data = buffer[..count].to_vec();
+        let said = (count > 0).then_some(Ok(ConnectResponse { data }));
+        output.send(said).await.map_err(|_| client_left())?;
+        if count == 0 {
+            return Ok(());
+        }
+    }
+}
+
+async fn send(
+    mut guest: impl AsyncWrite + Unpin,
+    first: Vec<u8>,
+    mut input: impl Stream<Item = Result<ConnectRequest, Status>> + Unpin,
+) -> io::Result<()> {
+    let mut data = first;
+    loop {
+        timeout(TAKEN_WITHIN, guest.write_all(&data)).await??;
+        data = match input.next().await {
+            Some(message) => message.map_err(io::Error::other)?.data,
+            None => return guest.shutdown().await,
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures::{FutureExt, stream};
+    use plasmavmc_api::shares::Stock;
+    use plasmavmc_proto::api::connect_request;
+    use plasmavmc_proto::node::node_client::NodeClient;
+    use tokio::net::TcpListener;
+    use tokio_util::sync::CancellationToken;
+    use tonic::transport::Channel;
+    use tonic::{Request, Response};
+
+    use super::*;
+
+    const SOON: Duration = Duration::from_secs(10);
+
+    fn request(data: &[u8]) -> ConnectRequest {
+        ConnectRequest {
+            id: "web".to_owned(),
+            target: Some(connect_request::Target::Port(22)),
+            data: data.to_vec(),
+        }
+    }
+
+    /// A server that connects all its clients to this guest.
+    async fn server_of(guest: SocketAddr) -> NodeClient<Channel> {
+        let connect = move |request: Request<Streaming<ConnectRequest>>| async move {
+            let mut input = request.into_inner();
+            let (first, _) = first_of(&mut input).await?;
+            let permit = Stock::of(2).take(None).unwrap();
+            let output = relay(reach(guest, SOON).await?, permit, first, input, future::pending());
+            Ok::<_, Status>(Response::new(output))
+        };
+        let app = axum::Router::new().fallback(move |request: axum::extract::Request| async move {
+            let codec = tonic_prost::ProstCodec::<ConnectResponse, ConnectRequest>::default();
+            let mut grpc = tonic::server::Grpc::new(codec);
+            let response = grpc.streaming(tower::service_fn(connect), request).await;
+            response.map(axum::body::Body::new)
+        });
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        tokio::spawn(chainfire::service::serve_connections(
+            listener,
+            chainfire::transport::Accepts::Plain,
+            app,
+            1,
+            CancellationToken::new(),
+        ));
+        NodeClient::new(chainfire::transport::connect(&address, &Default::default()).unwrap())
+    }
+
+    /// Everything that the guest says, until it closes.
+    async fn said_by_guest(output: &mut Streaming<ConnectResponse>) -> Vec<u8> {
+        let mut said = Vec::new();
+        while let Some(message) = output.message().await.unwrap() {
+            said.extend(message.data);
+        }
+        said
+    }
+
+    async fn check_half_close(client_closes_first: bool) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut server = server_of(listener.local_addr().unwrap()).await;
+        let (client, sent) = mpsc::channel(2);
+        client.send(request(b"one ")).await.unwrap();
+        let mut output = server.connect(ReceiverStream::new(sent)).await.unwrap().into_inner();
+        let (mut guest, _) = listener.accept().await.unwrap();
+        let mut received = Vec::new();
+        if client_closes_first {
+            client.send(request(b"two")).await.unwrap();
+            drop(client);
+            guest.read_to_end(&mut received).await.unwrap();
+            guest.write_all(b"answer").await.unwrap();
+            drop(guest);
+            assert_eq!(said_by_guest(&mut output).await, b"answer");
+        } else {
+            guest.write_all(b"answer").await.unwrap();
+            guest.shutdown().await.unwrap();
+            assert_eq!(said_by_guest(&mut output).await, b"answer");
+            client.send(request(b"two")).await.unwrap();
+            drop(client);
+            guest.read_to_end(&mut received).await.unwrap();
+        }
+        assert_eq!(received, b"one two");
+    }
+
+    #[tokio::test]
+    async fn whoever_closes_first_still_receives() {
+        for client_closes_first in [true, false] {
+            timeout(SOON, check_half_close(client_closes_first)).await.unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn a_guest_that_refuses_is_tried_again_until_the_deadline() {
+        let unused = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+        let refused = reach(unused, TRY_AGAIN).await.unwrap_err();
+        assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
+
+        let mut reached = pin!(reach(unused, SOON));
+        assert!(reached.as_mut().now_or_never().is_none());
+        let _booted = TcpListener::bind(unused).await.unwrap();
+        reached.await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_client_slows_the_guest_down() {
+        let (pipe, mut guest) = tokio::io::duplex(PIECE_BYTES);
+        let (sender, _output) = mpsc::channel(QUEUE);
+        // The queue, the piece that waits for room in it, the pipe, and one that fits nowhere.
+        let load = vec![7; (QUEUE + 3) * PIECE_BYTES];
+        tokio::select! {
+            copied = copy(pipe, Vec::new(), stream::pending(), &sender) => panic!("{copied:?}"),
+            written = timeout(SOON, guest.write_all(&load)) => assert!(written.is_err(), "all was taken"),
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_guest_that_takes_nothing_slows_its_client_down_and_is_given_up_in_the_end() {
+        let (pipe, _guest) = tokio::io::duplex(PIECE_BYTES);
+        let (sender, _output) = mpsc::channel(QUEUE);
+        let mut taken = 0;
+        let input = stream::repeat_with(|| {
+            taken += 1;
+            Ok(request(&[7; PIECE_BYTES]))
+        });
+        let error = copy(pipe, Vec::new(), input, &sender).await.unwrap_err();
+        // One fills the pipe, the next one waits.
+        assert_eq!((error.kind(), taken), (io::ErrorKind::TimedOut, 2));
+    }
+}

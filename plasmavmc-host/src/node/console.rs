@@ -1,0 +1,108 @@
+//! The serial console of a VM on this host, as a stream.
+
+use futures::{FutureExt, StreamExt};
+use plasmavmc_api::console::{Output, QUEUE, no_console};
+use plasmavmc_api::error::ApiError;
+use plasmavmc_api::shares::Share;
+use plasmavmc_kvm::channel::Watched;
+use plasmavmc_proto::api::{ConsoleInput, ConsoleOutput};
+use plasmavmc_store::task;
+use plasmavmc_types::VmId;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Status, Streaming};
+
+use super::Host;
+use crate::agent::{Attached, ConsoleError, Keyboard};
+
+/// The most bytes in one message; the scroll-back takes several.
+const MESSAGE_BYTES: usize = 64 * 1024;
+
+/// The console of a VM on this host.
+pub fn here(
+    place: &Host,
+    permit: Share,
+    vm: VmId,
+    first: ConsoleInput,
+    input: Streaming<ConsoleInput>,
+) -> Result<Output, ApiError> {
+    let attached = place
+        .consoles
+        .attach(vm)
+        .map_err(|error| no_console(&first.id, &error.to_string()))?;
+    let stop = place.backend.stop.clone();
+    let (sender, output) = mpsc::channel(QUEUE);
+    let keyboard = attached.keyboard();
+    task::spawn(async move {
+        let _permit = permit;
+        let (called, typed) = (first.id, first.data);
+        let reason = tokio::select! {
+            () = sender.closed() => return,
+            () = stop.cancelled() => ApiError::Stopping,
+            () = show(attached, first.no_history, &sender) => no_console(&called, "its QEMU has ended"),
+            error = type_in(keyboard, typed, input) => no_console(&called, &error.to_string()),
+        };
+        // A client that has disconnected needs no reason.
+        let _ = sender.try_send(Err(reason.into()));
+    });
+    Ok(ReceiverStream::new(output).boxed())
+}
+
+async fn show(mut attached: Attached, no_history: bool, sender: &mpsc::Sender<Result<ConsoleOutput, Status>>) {
+    // Output that is available at once was written before the client attached.
+    if let Some(Some(Watched::Bytes(past))) = attached.next().now_or_never()
+        && !no_history
+        && send(sender, past, true).await.is_err()
+    {
+        return;
+    }
+    while let Some(watched) = attached.next().await {
+        let sent = match watched {
+            Watched::Bytes(bytes) => send(sender, bytes, false).await,
+            Watched::Missed { bytes } => {
+                let lost = ConsoleOutput {
+                    lost_bytes: bytes,
+                    ..Default::default()
+                };
+                sender.send(Ok(lost)).await.map_err(drop)
+            }
+        };
+        if sent.is_err() {
+            return;
+        }
+    }
+}
+
+async fn send(
+    sender: &mpsc::Sender<Result<ConsoleOutput, Status>>,
+    bytes: Vec<u8>,
+    is_history: bool,
+) -> Result<(), ()> {
+    for part in bytes.chunks(MESSAGE_BYTES) {
+        let message = ConsoleOutput {
+            data: part.to_vec(),
+            is_history,
+            lost_bytes: 0,
+        };
+        sender.send(Ok(message)).await.map_err(drop)?;
+    }
+    Ok(())
+}
+
+/// Sends the client's input to the console. A client that has nothing more to type can keep watching.
+async fn type_in(keyboard: Keyboard, first: Vec<u8>, mut input: Streaming<ConsoleInput>) -> ConsoleError {
+    if !first.is_empty()
+        && let Err(error) = keyboard.send(first).await
+    {
+        return error;
+    }
+    while let Ok(Some(message)) = input.message().await {
+        if message.data.is_empty() {
+            continue;
+        }
+        if let Err(error) = keyboard.send(message.data).await {
+            return error;
+        }
+    }
+    std::future::pending().await
+}

@@ -1,0 +1,238 @@
+//! Files of guests, both ways. A file appears in the guest when it is complete.
+
+use std::time::Duration;
+
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
+use plasmavmc_api::connect::{QUEUE, TAKEN_WITHIN};
+use plasmavmc_api::error::ApiError;
+use plasmavmc_api::guests::Output;
+use plasmavmc_api::shares::Share;
+use plasmavmc_kvm::guest::{FileError, Found, NewFile, look};
+use plasmavmc_kvm::machine::Machine;
+use plasmavmc_kvm::qga::OpenFile;
+use plasmavmc_proto::api::{
+    ReadGuestFileRequest, ReadGuestFileResponse, WriteGuestFileRequest, WriteGuestFileResponse,
+};
+use plasmavmc_store::task;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
+use tonic::{Code, Status};
+
+use super::{answers, machine_of, refused};
+use crate::node::Host;
+
+/// The agent copies some megabytes per second, so larger files would take hours.
+const MOST_BYTES: u64 = 4 << 30;
+const PART_WITHIN: Duration = Duration::from_secs(30);
+
+/// The pieces of a file after the first one.
+type Input = BoxStream<'static, Result<WriteGuestFileRequest, Status>>;
+
+fn check_path(path: &str) -> Result<(), ApiError> {
+    match path.starts_with('/') && !path.ends_with('/') && !path.chars().any(char::is_control) {
+        true => Ok(()),
+        false => Err(ApiError::Field {
+            field: "path".to_owned(),
+            problem: format!("is {path:?}: write the absolute path of a file, such as /etc/hosts"),
+        }),
+    }
+}
+
+fn check_size(path: &str, bytes: u64) -> Result<(), ApiError> {
+    match bytes <= MOST_BYTES {
+        true => Ok(()),
+        false => Err(unusable(format!(
+            "{path} has more than {} GiB, which is too much for the guest agent: copy it through the network, for \
+             example with SSH",
+            MOST_BYTES >> 30
+        ))),
+    }
+}
+
+fn unusable(message: String) -> ApiError {
+    ApiError::Guest {
+        code: Code::FailedPrecondition,
+        reason: "GUEST_FILE",
+        message,
+    }
+}
+
+fn failed(machine: &Machine, error: &FileError) -> ApiError {
+    match error {
+        FileError::Refused { .. } => unusable(error.to_string()),
+        FileError::Agent(error) => refused(machine, error),
+    }
+}
+
+/// Reads a file of a guest on this host.
+pub async fn read(
+    place: &Host,
+    permit: Share,
+    request: ReadGuestFileRequest,
+) -> Result<Output<ReadGuestFileResponse>, ApiError> {
+    let path = request.path;
+    check_path(&path)?;
+    let (_, machine) = machine_of(place, &request.id)?;
+    answers(&machine).await?;
+    let found = look(machine.agent(), &path).await;
+    let found = found.map_err(|error| failed(&machine, &error))?;
+    check_size(&path, found.bytes)?;
+    let (sender, output) = mpsc::channel(QUEUE);
+    let stop = place.backend.stop.clone();
+    task::spawn(async move {
+        let _permit = permit;
+        let sent = tokio::select! {
+            () = stop.cancelled() => Err(ApiError::Stopping),
+            sent = send(&machine, &path, found, &sender) => sent,
+        };
+        if let Err(error) = sent {
+            // A client that has disconnected needs no reason.
+            let _ = timeout(PART_WITHIN, sender.send(Err(error.into()))).await;
+        }
+    });
+    Ok(ReceiverStream::new(output).boxed())
+}
+
+/// Sends a file, as fast as the client takes it.
+async fn send(
+    machine: &Machine,
+    path: &str,
+    found: Found,
+    sender: &mpsc::Sender<Result<ReadGuestFileResponse, Status>>,
+) -> Result<(), ApiError> {
+    let agent = |error| refused(machine, &error);
+    let mut file = OpenFile::open(machine.agent(), path, "r", PART_WITHIN)
+        .await
+        .map_err(agent)?;
+    let mut message = ReadGuestFileResponse {
+        data: Vec::new(),
+        mode: found.mode,
+        file_bytes: found.bytes,
+    };
+    let mut bytes = 0;
+    loop {
+        let data = file.read(PART_WITHIN).await.map_err(agent)?;
+        let is_end = data.is_empty();
+        bytes += data.len() as u64;
+        check_size(path, bytes)?;
+        message.data = data;
+        if !is_end || message.mode > 0 {
+            let sent = timeout(TAKEN_WITHIN, sender.send(Ok(std::mem::take(&mut message)))).await;
+            if !matches!(sent, Ok(Ok(()))) {
+                return Ok(());
+            }
+        }
+        if is_end {
+            return file.close().await.map_err(agent);
+        }
+    }
+}
+
+/// Writes a file into a guest on this host.
+pub async fn write(
+    place: &Host,
+    permit: Share,
+    first: WriteGuestFileRequest,
+    input: Input,
+) -> Result<WriteGuestFileResponse, ApiError> {
+    check_path(&first.path)?;
+    check_size(&first.path, first.file_bytes.unwrap_or_default())?;
+    if first.mode > 0o7777 {
+        return Err(ApiError::Field {
+            field: "mode".to_owned(),
+            problem: format!("is {:o}; permissions are at most 7777", first.mode),
+        });
+    }
+    let (_, machine) = machine_of(place, &first.id)?;
+    answers(&machine).await?;
+    let stop = place.backend.stop.clone();
+    // In a task of its own, which cleans up in the guest even if the client has gone.
+    let writing = task::spawn(async move {
+        let _permit = permit;
+        receive(&machine, first, input, &stop).await
+    });
+    let written = writing.await;
+    let bytes = written.map_err(|error| ApiError::Internal(format!("writing a file of a guest: {error}")))??;
+    Ok(WriteGuestFileResponse { bytes })
+}
+
+async fn receive(
+    machine: &Machine,
+    mut first: WriteGuestFileRequest,
+    input: Input,
+    stop: &CancellationToken,
+) -> Result<u64, ApiError> {
+    let begun = NewFile::begin(machine.agent(), &first.path).await;
+    let mut file = begun.map_err(|error| failed(machine, &error))?;
+    match copy(machine, &mut file, &mut first, input, stop).await {
+        Ok(bytes) => {
+            let kept = file.keep(first.mode).await;
+            kept.map_err(|error| failed(machine, &error))?;
+            Ok(bytes)
+        }
+        Err(error) => {
+            file.discard().await;
+            Err(error)
+        }
+    }
+}
+
+async fn copy(
+    machine: &Machine,
+    file: &mut NewFile<'_>,
+    first: &mut WriteGuestFileRequest,
+    mut input: Input,
+    stop: &CancellationToken,
+) -> Result<u64, ApiError> {
+    let mut data = std::mem::take(&mut first.data);
+    let mut bytes = 0;
+    loop {
+        bytes += data.len() as u64;
+        check_size(&first.path, bytes)?;
+        let written = file.write(&data).await;
+        written.map_err(|error| failed(machine, &error))?;
+        let next = tokio::select! {
+            () = stop.cancelled() => return Err(ApiError::Stopping),
+            next = timeout(TAKEN_WITHIN, input.try_next()) => next.map_err(|_| ApiError::RequestLate(TAKEN_WITHIN))?,
+        };
+        data = match next? {
+            Some(message) => message.data,
+            None => break,
+        };
+    }
+    match first.file_bytes {
+        Some(expected) if expected != bytes => Err(ApiError::Guest {
+            code: Code::Aborted,
+            reason: "FILE_INCOMPLETE",
+            message: format!(
+                "{bytes} bytes of {expected} have arrived, so {} was not written",
+                first.path
+            ),
+        }),
+        _ => Ok(bytes),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_absolute_paths_of_files_are_taken() {
+        for (path, is_taken) in [
+            ("/etc/hosts", true),
+            ("/srv/ä b", true),
+            ("hosts", false),
+            ("/etc/", false),
+            ("/", false),
+            ("", false),
+            ("/a\nb", false),
+        ] {
+            assert_eq!(check_path(path).is_ok(), is_taken, "{path:?}");
+        }
+        assert!(check_size("/x", MOST_BYTES).is_ok() && check_size("/x", 100 << 30).is_err());
+    }
+}

@@ -1,0 +1,324 @@
+//! `plasmavmc.node.Node`: the calls that servers forward to the host that they are about.
+
+use std::sync::Arc;
+
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use plasmavmc_api::console::{Output, first_of};
+use plasmavmc_api::error::ApiError;
+use plasmavmc_api::guests::Output as Messages;
+use plasmavmc_api::shares::Share;
+use plasmavmc_disks::layers::Disks;
+use plasmavmc_disks::operations::transfer;
+use plasmavmc_proto::api::{
+    CheckGuestRequest, ConnectRequest, ConsoleInput, CreateImageRequest, DeleteVolumeRequest, DeleteVolumeResponse,
+    DescribeGuestRequest, ExecInGuestRequest, ExecInGuestResponse, ExportVmRequest, ExportVmResponse,
+    GetVmTelemetryRequest, GuestHealth, GuestInfo, HostPackage, ImportVmRequest, ImportVmResponse, ListVolumesRequest,
+    ListVolumesResponse, Operation, PackageRequest, PullImageRequest, ReadGuestFileRequest, ReadGuestFileResponse,
+    RepairGuestRequest, RepairGuestResponse, SendPackageRequest, VmUsages, WriteGuestFileRequest,
+    WriteGuestFileResponse, agent,
+};
+use plasmavmc_proto::node::node_server::Node;
+use plasmavmc_proto::node::{
+    AuthorityRequest, AuthorityResponse, DescribeMachineRequest, DescribeMachineResponse, FetchImageRequest,
+    FetchImageResponse, FindCopyRequest, FindCopyResponse, LayerPiece, LayersRequest, ListLayersResponse,
+    ListUsageRequest, ListeningRequest, ListeningResponse, Memory, OpenReplicaRequest, OpenReplicaResponse,
+    SealReplicaRequest, SealReplicaResponse,
+};
+use plasmavmc_types::{CopiesEpoch, VmId};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::console::here;
+use super::{Host, authority, connect, guests, images, telemetry, upgrade, volumes};
+use crate::agent::migration;
+
+/// The service that other servers call.
+#[derive(Debug, Clone)]
+pub struct NodeService {
+    place: Arc<Host>,
+}
+
+impl NodeService {
+    pub fn new(place: Arc<Host>) -> Self {
+        Self { place }
+    }
+
+    /// For what another server forwards.
+    fn permit<T>(&self, request: &Request<T>) -> Result<Share, ApiError> {
+        let backend = self.place.backend.clone().called_by(request.remote_addr());
+        backend.connection_permit()
+    }
+}
+
+#[tonic::async_trait]
+impl Node for NodeService {
+    type ConsoleStream = Output;
+
+    async fn console(
+        &self,
+        request: Request<Streaming<ConsoleInput>>,
+    ) -> Result<Response<Self::ConsoleStream>, Status> {
+        let backend = self.place.backend.clone().called_by(request.remote_addr());
+        let permit = backend.console_permit()?;
+        let mut input = request.into_inner();
+        let first = first_of(&mut input, |first| &first.id).await?;
+        // The server that asks has checked what its caller sees.
+        let vm = backend.cache.read(|view| backend.find_vm(view, &first.id))?;
+        Ok(Response::new(here(&self.place, permit, vm, first, input)?))
+    }
+
+    type ConnectStream = Messages<plasmavmc_proto::api::ConnectResponse>;
+
+    async fn connect(
+        &self,
+        request: Request<Streaming<ConnectRequest>>,
+    ) -> Result<Response<Self::ConnectStream>, Status> {
+        let backend = self.place.backend.clone().called_by(request.remote_addr());
+        let permit = backend.connection_permit()?;
+        let output = connect::here(&self.place, permit, request.into_inner()).await?;
+        Ok(Response::new(output))
+    }
+
+    type FetchImageStream = BoxStream<'static, Result<FetchImageResponse, Status>>;
+
+    async fn fetch_image(
+        &self,
+        request: Request<FetchImageRequest>,
+    ) -> Result<Response<Self::FetchImageStream>, Status> {
+        let images = self.place.images.as_ref().ok_or(ApiError::Witness)?;
+        let pieces = images.send(&request.get_ref().volume).await?;
+        Ok(Response::new(ReceiverStream::new(pieces).boxed()))
+    }
+
+    type OpenReplicaStream = BoxStream<'static, Result<OpenReplicaResponse, Status>>;
+
+    async fn open_replica(
+        &self,
+        request: Request<OpenReplicaRequest>,
+    ) -> Result<Response<Self::OpenReplicaStream>, Status> {
+        let keepers = self.place.keepers.as_ref().ok_or(ApiError::Witness)?;
+        let answers = keepers.open(request.into_inner()).await?;
+        Ok(Response::new(ReceiverStream::new(answers).boxed()))
+    }
+
+    async fn describe_machine(
+        &self,
+        request: Request<DescribeMachineRequest>,
+    ) -> Result<Response<DescribeMachineResponse>, Status> {
+        let vm = vm_in(&request.get_ref().vm)?;
+        let settled = disks_of(&self.place)?.before_migration(vm).await;
+        settled.map_err(ApiError::from)?;
+        Ok(Response::new(
+            migration::describe(&self.place.consoles, request.get_ref()).await?,
+        ))
+    }
+
+    async fn seal_replica(
+        &self,
+        request: Request<SealReplicaRequest>,
+    ) -> Result<Response<SealReplicaResponse>, Status> {
+        let SealReplicaRequest { vm, job } = request.get_ref();
+        let (vm, job) = (vm_in(vm)?, job.parse().map_err(ApiError::from)?);
+        let sealed = disks_of(&self.place)?.seal_replica(vm, job).await;
+        Ok(Response::new(
+            sealed.map(|()| SealReplicaResponse {}).map_err(ApiError::from)?,
+        ))
+    }
+
+    type FetchLayersStream = BoxStream<'static, Result<LayerPiece, Status>>;
+
+    async fn fetch_layers(&self, request: Request<LayersRequest>) -> Result<Response<Self::FetchLayersStream>, Status> {
+        let pieces = disks_of(&self.place)?.send_layers(vm_in(&request.get_ref().vm)?);
+        Ok(Response::new(ReceiverStream::new(pieces).boxed()))
+    }
+
+    async fn list_layers(&self, request: Request<LayersRequest>) -> Result<Response<ListLayersResponse>, Status> {
+        let found = disks_of(&self.place)?.snapshots(vm_in(&request.get_ref().vm)?).await;
+        let snapshots = found.map_err(ApiError::from)?;
+        Ok(Response::new(ListLayersResponse { snapshots }))
+    }
+
+    type ImportVmStream = Messages<ImportVmResponse>;
+
+    async fn import_vm(
+        &self,
+        request: Request<Streaming<ImportVmRequest>>,
+    ) -> Result<Response<Self::ImportVmStream>, Status> {
+        Ok(Response::new(
+            transfer::import_here(
+                disks_of(&self.place)?,
+                &self.place.backend.of_peer(&request),
+                request.into_inner(),
+            )
+            .await?,
+        ))
+    }
+
+    type ExportVmStream = Messages<ExportVmResponse>;
+
+    async fn export_vm(&self, request: Request<ExportVmRequest>) -> Result<Response<Self::ExportVmStream>, Status> {
+        Ok(Response::new(
+            transfer::export_here(
+                disks_of(&self.place)?,
+                &self.place.backend.of_peer(&request),
+                request.get_ref(),
+            )
+            .await?,
+        ))
+    }
+
+    type ReceiveMemoryStream = BoxStream<'static, Result<Memory, Status>>;
+
+    async fn receive_memory(
+        &self,
+        request: Request<Streaming<Memory>>,
+    ) -> Result<Response<Self::ReceiveMemoryStream>, Status> {
+        Ok(Response::new(
+            migration::receive(&self.place.consoles, request.into_inner()).await?,
+        ))
+    }
+
+    async fn find_copy(&self, request: Request<FindCopyRequest>) -> Result<Response<FindCopyResponse>, Status> {
+        let keepers = self.place.keepers.as_ref().ok_or(ApiError::Witness)?;
+        let copy = keepers.find(&request.get_ref().vm).await?.map(CopiesEpoch::get);
+        Ok(Response::new(FindCopyResponse { copy }))
+    }
+
+    async fn authority(&self, request: Request<AuthorityRequest>) -> Result<Response<AuthorityResponse>, Status> {
+        Ok(Response::new(authority::answer(&self.place, request.get_ref()).await?))
+    }
+
+    async fn send_package(
+        &self,
+        request: Request<Streaming<SendPackageRequest>>,
+    ) -> Result<Response<HostPackage>, Status> {
+        upgrade::receive_here(&self.place, request.into_inner()).await
+    }
+
+    async fn install_package(&self, request: Request<PackageRequest>) -> Result<Response<HostPackage>, Status> {
+        upgrade::answer(self.place.packages.install(&request.get_ref().sha256).await)
+    }
+
+    async fn get_package(&self, request: Request<PackageRequest>) -> Result<Response<HostPackage>, Status> {
+        upgrade::answer(self.place.packages.get(&request.get_ref().sha256).await)
+    }
+
+    async fn pull_image(&self, request: Request<PullImageRequest>) -> Result<Response<Operation>, Status> {
+        Ok(Response::new(
+            images::pull(&self.place, &self.place.backend.of_peer(&request), request.into_inner()).await?,
+        ))
+    }
+
+    async fn create_image(&self, request: Request<CreateImageRequest>) -> Result<Response<Operation>, Status> {
+        Ok(Response::new(
+            images::create(
+                &self.place,
+                &self.place.backend.of_peer(&request),
+                &request.into_inner(),
+            )
+            .await?,
+        ))
+    }
+
+    async fn list_volumes(
+        &self,
+        request: Request<ListVolumesRequest>,
+    ) -> Result<Response<ListVolumesResponse>, Status> {
+        let listed = volumes::list_here(&self.place, request.get_ref()).await?;
+        Ok(Response::new(listed))
+    }
+
+    async fn delete_volume(
+        &self,
+        request: Request<DeleteVolumeRequest>,
+    ) -> Result<Response<DeleteVolumeResponse>, Status> {
+        volumes::delete_here(&self.place, request.get_ref()).await?;
+        Ok(Response::new(DeleteVolumeResponse {}))
+    }
+
+    async fn check_guest(&self, request: Request<CheckGuestRequest>) -> Result<Response<GuestHealth>, Status> {
+        Ok(Response::new(guests::check(&self.place, request.into_inner()).await?))
+    }
+
+    async fn repair_guest(
+        &self,
+        request: Request<RepairGuestRequest>,
+    ) -> Result<Response<RepairGuestResponse>, Status> {
+        Ok(Response::new(guests::repair(&self.place, request.into_inner()).await?))
+    }
+
+    async fn describe_guest(&self, request: Request<DescribeGuestRequest>) -> Result<Response<GuestInfo>, Status> {
+        Ok(Response::new(
+            guests::describe(&self.place, request.into_inner()).await?,
+        ))
+    }
+
+    type ExecInGuestStream = Messages<ExecInGuestResponse>;
+
+    async fn exec_in_guest(
+        &self,
+        request: Request<ExecInGuestRequest>,
+    ) -> Result<Response<Self::ExecInGuestStream>, Status> {
+        let permit = self.permit(&request)?;
+        let output = guests::exec(&self.place, permit, request.into_inner()).await?;
+        Ok(Response::new(output))
+    }
+
+    type ReadGuestFileStream = Messages<ReadGuestFileResponse>;
+
+    async fn read_guest_file(
+        &self,
+        request: Request<ReadGuestFileRequest>,
+    ) -> Result<Response<Self::ReadGuestFileStream>, Status> {
+        let permit = self.permit(&request)?;
+        let output = guests::read(&self.place, permit, request.into_inner()).await?;
+        Ok(Response::new(output))
+    }
+
+    async fn write_guest_file(
+        &self,
+        request: Request<Streaming<WriteGuestFileRequest>>,
+    ) -> Result<Response<WriteGuestFileResponse>, Status> {
+        let permit = self.permit(&request)?;
+        let mut input = request.into_inner();
+        let first = first_of(&mut input, |first| &first.id).await?;
+        let written = guests::write(&self.place, permit, first, input.boxed()).await?;
+        Ok(Response::new(written))
+    }
+
+    async fn get_vm_telemetry(
+        &self,
+        request: Request<GetVmTelemetryRequest>,
+    ) -> Result<Response<agent::Telemetry>, Status> {
+        let id = &request.get_ref().id;
+        let vm = self
+            .place
+            .backend
+            .cache
+            .read(|view| self.place.backend.find_vm(view, id))?;
+        Ok(Response::new(telemetry::here(&self.place, vm, request.get_ref())?))
+    }
+
+    async fn list_usage(&self, _: Request<ListUsageRequest>) -> Result<Response<VmUsages>, Status> {
+        Ok(Response::new(telemetry::usages_here(&self.place)))
+    }
+
+    async fn listening(&self, _: Request<ListeningRequest>) -> Result<Response<ListeningResponse>, Status> {
+        let member = self.place.node.member().map_err(ApiError::from)?;
+        Ok(Response::new(ListeningResponse {
+            cluster_id: member.cluster_id().to_owned(),
+            since_revision: self.place.backend.cache.listens_since(),
+            now_ms: plasmavmc_store::clock::wall_ms(),
+        }))
+    }
+}
+
+fn disks_of(place: &Host) -> Result<&Disks, ApiError> {
+    place.disks.as_ref().ok_or(ApiError::Witness)
+}
+
+/// The id that another server sends.
+fn vm_in(text: &str) -> Result<VmId, ApiError> {
+    Ok(text.parse()?)
+}

@@ -1,0 +1,325 @@
+//! Replaces the Debian package that this server came with.
+//!
+//! ```text
+//!   absent --receive--> received --install--> installing --> installed --> runs
+//!                                                  +-------> failed
+//! ```
+//! The installation restarts this server, so it is a process of its own, and all state is in files. Whether the package
+//! runs is not remembered: the programs that run are compared with those in it.
+//!
+//! Must never: install a file that was not checked, another package than ours, or an older version.
+
+mod debian;
+
+use std::fs::{File, TryLockError};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io};
+
+use futures::{Stream, StreamExt};
+use plasmavmc_kvm::machine::Host;
+use plasmavmc_proto::api::HostPackage;
+use plasmavmc_proto::api::host_package::State;
+use plasmavmc_store::chain::chain;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use tokio::io::AsyncWriteExt;
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+
+const SERVER: &str = "usr/bin/plasmavmc-server";
+const GUARD: &str = "usr/bin/plasmavmc-guard";
+const LARGEST_BYTES: usize = 512 << 20;
+const NEXT_PIECE_WITHIN: Duration = Duration::from_secs(60);
+
+const PACKAGE: &str = "plasmavmc.deb";
+const CHECKED: &str = "checked.json";
+const UNPACKED: &str = "unpacked";
+/// The installation holds a lock on this file.
+const LOCK: &str = "lock";
+const LOG: &str = "install.log";
+const EXIT_STATUS: &str = "exit-status";
+
+#[derive(Debug, thiserror::Error)]
+pub enum PackageError {
+    #[error("its settings forbid upgrades through the cluster (no_remote_upgrade): install the package there by hand")]
+    Forbidden,
+    #[error("its server does not come from the Debian package: upgrade it in the way it was installed")]
+    NotPackaged,
+    #[error("it is installing a package: wait for the end of that")]
+    Installing,
+    #[error("the package has not arrived in full, or has another SHA-256 than was announced")]
+    Damaged,
+    #[error("the package was not sent to it")]
+    NotSent,
+    #[error("the file is the package {0}, not plasmavmc")]
+    Foreign(String),
+    #[error(
+        "it has version {has}, and {offered} is older: an older server may not understand what the cluster has stored"
+    )]
+    Older { has: String, offered: String },
+    #[error("{what}: {said}")]
+    Program { what: &'static str, said: String },
+    #[error("it cannot keep the package: {0}")]
+    Io(#[from] io::Error),
+}
+
+/// A package that this host could install and run.
+#[derive(Debug, Serialize, Deserialize)]
+struct Checked {
+    sha256: String,
+    version: String,
+    /// The digests of its programs.
+    server: String,
+    guard: String,
+}
+
+/// The upgrades of this host.
+#[derive(Debug)]
+pub struct Packages {
+    /// Held during each call.
+    directory: Mutex<PathBuf>,
+    /// `None` on a witness, which has no guard.
+    kvm: Option<Arc<Host>>,
+    is_forbidden: bool,
+}
+
+impl Packages {
+    pub fn new(state: &Path, kvm: Option<Arc<Host>>, is_forbidden: bool) -> Self {
+        Self {
+            directory: Mutex::new(state.join("upgrade")),
+            kvm,
+            is_forbidden,
+        }
+    }
+
+    fn refuse(&self) -> Result<(), PackageError> {
+        if self.is_forbidden {
+            return Err(PackageError::Forbidden);
+        }
+        // If the file was replaced, the kernel adds a word to its name.
+        let is_packaged = std::env::current_exe()?
+            .to_string_lossy()
+            .starts_with(&format!("/{SERVER}"));
+        is_packaged.then_some(()).ok_or(PackageError::NotPackaged)
+    }
+
+    /// Replaces the package that was sent before.
+    pub async fn receive(
+        &self,
+        sha256: &str,
+        pieces: impl Stream<Item = Vec<u8>>,
+    ) -> Result<HostPackage, PackageError> {
+        self.refuse()?;
+        let directory = self.directory.lock().await;
+        fs::create_dir_all(&*directory)?;
+        if is_installing(&directory)? {
+            return Err(PackageError::Installing);
+        }
+        for name in [CHECKED, EXIT_STATUS] {
+            remove(&directory.join(name))?;
+        }
+        let checked = async {
+            store(&directory.join(PACKAGE), sha256, pieces).await?;
+            check(&directory, sha256).await
+        };
+        let checked = checked.await;
+        remove(&directory.join(UNPACKED))?;
+        if checked.is_err() {
+            remove(&directory.join(PACKAGE))?;
+        }
+        fs::write(
+            directory.join(CHECKED),
+            serde_json::to_vec(&checked?).map_err(io::Error::from)?,
+        )?;
+        self.look(&directory, sha256).await
+    }
+
+    /// Begins the installation, unless it is under way or done.
+    pub async fn install(&self, sha256: &str) -> Result<HostPackage, PackageError> {
+        self.refuse()?;
+        let directory = self.directory.lock().await;
+        let found = self.look(&directory, sha256).await?;
+        match found.state() {
+            State::Absent => return Err(PackageError::NotSent),
+            State::Installing | State::Runs => return Ok(found),
+            _ => {}
+        }
+        let lock = try_lock(&directory)?.ok_or(PackageError::Installing)?;
+        remove(&directory.join(EXIT_STATUS))?;
+        tracing::info!(
+            version = found.version,
+            sha256,
+            "installing a package, which restarts this server"
+        );
+        let log = File::create(directory.join(LOG))?;
+        debian::begin_install(&directory.join(PACKAGE), lock, log, &directory.join(EXIT_STATUS)).await?;
+        self.look(&directory, sha256).await
+    }
+
+    pub async fn get(&self, sha256: &str) -> Result<HostPackage, PackageError> {
+        self.refuse()?;
+        self.look(&self.directory.lock().await, sha256).await
+    }
+
+    async fn look(&self, directory: &Path, sha256: &str) -> Result<HostPackage, PackageError> {
+        let told = |state: State, version: &str, problem: String| HostPackage {
+            host: String::new(),
+            state: state.into(),
+            version: version.to_owned(),
+            problem,
+        };
+        let checked = fs::read(directory.join(CHECKED)).ok();
+        let checked = checked.and_then(|bytes| serde_json::from_slice::<Checked>(&bytes).ok());
+        let Some(checked) = checked.filter(|it| it.sha256 == sha256) else {
+            return Ok(told(State::Absent, "", String::new()));
+        };
+        if is_installing(directory)? {
+            return Ok(told(State::Installing, &checked.version, String::new()));
+        }
+        let exit_status = fs::read_to_string(directory.join(EXIT_STATUS)).ok();
+        let (state, problem) = match (exit_status.as_deref().map(str::trim), self.what_is_old(&checked).await?) {
+            (Some("0") | None, None) => (State::Runs, String::new()),
+            (Some("0"), Some(old)) => (State::Installed, old),
+            (None, Some(_)) => (State::Received, String::new()),
+            (Some(_), _) => {
+                let log = directory.join(LOG);
+                let said = debian::last_lines(&fs::read(&log).unwrap_or_default());
+                (
+                    State::Failed,
+                    format!("apt-get has failed: {said} (more in {})", log.display()),
+                )
+            }
+        };
+        Ok(told(state, &checked.version, problem))
+    }
+
+    /// What on this host is not as in the package.
+    async fn what_is_old(&self, package: &Checked) -> Result<Option<String>, PackageError> {
+        if !debian::installed()
+            .await
+            .is_ok_and(|it| it.version == package.version && it.is_configured)
+        {
+            return Ok(Some("the package is not set up".to_owned()));
+        }
+        if digest("/proc/self/exe".into()).await? != package.server {
+            return Ok(Some("its server still runs the old program: restart it".to_owned()));
+        }
+        let Some(kvm) = &self.kvm else { return Ok(None) };
+        let runs = match kvm.guard_client.pid().await {
+            Ok(None) => return Ok(None),
+            Ok(Some(pid)) => digest(format!("/proc/{pid}/exe").into()).await.ok(),
+            Err(error) => return Ok(Some(format!("its guard does not answer: {}", chain(&error)))),
+        };
+        Ok((runs.as_ref() != Some(&package.guard)).then(|| "its guard still runs the old program".to_owned()))
+    }
+}
+
+async fn store(path: &Path, sha256: &str, pieces: impl Stream<Item = Vec<u8>>) -> Result<(), PackageError> {
+    let mut file = tokio::fs::File::create(path).await?;
+    let (mut pieces, mut hash, mut bytes) = (std::pin::pin!(pieces), Sha256::new(), 0);
+    while let Ok(Some(piece)) = timeout(NEXT_PIECE_WITHIN, pieces.next()).await {
+        bytes += piece.len();
+        if bytes > LARGEST_BYTES {
+            return Err(io::Error::from(io::ErrorKind::FileTooLarge).into());
+        }
+        hash.update(&piece);
+        file.write_all(&piece).await?;
+    }
+    file.flush().await?;
+    file.sync_all().await?;
+    let arrived: String = hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect();
+    (arrived == sha256).then_some(()).ok_or(PackageError::Damaged)
+}
+
+/// Finds what would go wrong in the middle of an upgrade, before any host is changed.
+async fn check(directory: &Path, sha256: &str) -> Result<Checked, PackageError> {
+    let (package, unpacked) = (directory.join(PACKAGE), directory.join(UNPACKED));
+    let name = debian::field(&package, "Package").await?;
+    if name != debian::NAME {
+        return Err(PackageError::Foreign(name));
+    }
+    let (has, version) = (
+        debian::installed().await?.version,
+        debian::field(&package, "Version").await?,
+    );
+    if debian::is_older(&version, &has).await {
+        return Err(PackageError::Older { has, offered: version });
+    }
+    remove(&unpacked)?;
+    debian::unpack(&package, &unpacked).await?;
+    debian::simulate_install(&package).await?;
+    debian::try_server(&unpacked.join(SERVER)).await?;
+    Ok(Checked {
+        sha256: sha256.to_owned(),
+        version,
+        server: digest(unpacked.join(SERVER)).await?,
+        guard: digest(unpacked.join(GUARD)).await?,
+    })
+}
+
+async fn digest(path: PathBuf) -> io::Result<String> {
+    let reads = move || {
+        Ok(blake3::Hasher::new()
+            .update_reader(File::open(path)?)?
+            .finalize()
+            .to_string())
+    };
+    tokio::task::spawn_blocking(reads).await?
+}
+
+fn try_lock(directory: &Path) -> io::Result<Option<File>> {
+    let file = File::create(directory.join(LOCK))?;
+    match file.try_lock() {
+        Ok(()) => Ok(Some(file)),
+        Err(TryLockError::WouldBlock) => Ok(None),
+        Err(TryLockError::Error(error)) => Err(error),
+    }
+}
+
+fn is_installing(directory: &Path) -> io::Result<bool> {
+    // Closing is not enough: a child that another thread starts has the descriptor for a moment.
+    try_lock(directory)?.map_or(Ok(true), |lock| lock.unlock().map(|()| false))
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    let removed = if path.is_dir() {
+        fs::remove_dir_all(path)
+    } else {
+        fs::remove_file(path)
+    };
+    removed.or_else(|error| (error.kind() == io::ErrorKind::NotFound).then_some(()).ok_or(error))
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::stream;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_whole_file_is_taken() {
+        const OF_ABC: &str = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join(PACKAGE);
+        let stored =
+            async |pieces: &[&str]| store(&path, OF_ABC, stream::iter(pieces).map(|it| it.as_bytes().to_vec())).await;
+        assert!(stored(&["a", "bc"]).await.is_ok());
+        for wrong in [&["a"][..], &["a", "bd"], &[]] {
+            assert!(matches!(stored(wrong).await, Err(PackageError::Damaged)), "{wrong:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn nothing_is_taken_by_a_host_that_forbids_it_or_has_no_package() {
+        let directory = tempfile::tempdir().unwrap();
+        let sent = async |is_forbidden| {
+            Packages::new(directory.path(), None, is_forbidden)
+                .receive("", stream::empty())
+                .await
+        };
+        assert!(matches!(sent(true).await, Err(PackageError::Forbidden)));
+        assert!(matches!(sent(false).await, Err(PackageError::NotPackaged)));
+    }
+}

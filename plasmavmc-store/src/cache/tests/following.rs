@@ -1,0 +1,194 @@
+use chainfire::kv::Limits;
+use plasmavmc_core::stored::Changed;
+use plasmavmc_types::VmRef;
+use tokio::time::Instant;
+
+use super::*;
+use crate::ClusterConfig;
+use crate::cache::{CacheError, ChangesError};
+use crate::samples::*;
+
+#[tokio::test(start_paused = true)]
+async fn what_was_there_is_listed_page_by_page_and_every_kind_has_its_place() {
+    let limits = Limits {
+        page_keys: 2,
+        ..Limits::default()
+    };
+    let store = MemoryKv::new(limits);
+    for entry in one_of_each() {
+        put(&store, &entry).await;
+    }
+    let site = Site::new(store);
+    site.caught_up().await;
+    let (vm, host) = (vm_id(1), host_id(2));
+    site.cache.read(|view| {
+        assert_eq!(view.revision, u64::try_from(Key::KINDS).unwrap());
+        assert_eq!(view.settings(), config());
+        let stored = &view.vms[&vm];
+        assert_eq!(
+            stored.record.as_ref().map(|s| (&s.value, s.revision)),
+            Some((&full_record(), 5))
+        );
+        assert_eq!(stored.placement.as_ref().map(|s| s.revision), Some(6));
+        assert_eq!(
+            stored.status.as_ref().map(|s| (&s.value, s.revision)),
+            Some((&status(), 7))
+        );
+        let stored = &view.hosts[&host];
+        assert_eq!(stored.record.as_ref().map(|s| &s.value), Some(&host_record()));
+        assert_eq!(stored.session.as_ref().map(|s| s.revision), Some(3));
+        assert_eq!(stored.heartbeat.as_ref().map(|s| &s.value), Some(&heartbeat(0x0102)));
+        assert_eq!(view.find(&"web-1".parse::<VmRef>().unwrap()), Some(vm));
+        assert_eq!(view.find(&"101".parse::<VmRef>().unwrap()), Some(vm));
+        assert_eq!((view.operations.len(), view.decisions.len()), (2, 1));
+        let carried_out = view.requests.values().next().map(|stored| stored.value.clone());
+        assert_eq!(carried_out, Some(request()));
+        let kept = view.tokens.values().next().map(|stored| stored.value);
+        assert_eq!(kept, Some(token()));
+    });
+    assert_eq!(site.cache.config().map(|c| c.value), Some(config()));
+    assert_eq!(site.cache.figures().keys, Key::KINDS);
+    assert_eq!(site.cache.problems(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_is_deleted_leaves_no_trace() {
+    let site = Site::started().await;
+    for entry in one_of_each() {
+        site.put(entry).await;
+    }
+    site.caught_up().await;
+    for entry in one_of_each() {
+        site.delete(&entry.key()).await;
+    }
+    site.caught_up().await;
+    let empty = site.cache.read(|view| plasmavmc_core::view::ClusterView {
+        revision: view.revision,
+        ..Default::default()
+    });
+    site.cache.read(|view| assert_eq!(*view, empty));
+    assert_eq!(site.cache.config(), None::<plasmavmc_core::view::Stored<ClusterConfig>>);
+    assert_eq!((site.cache.figures().keys, site.cache.figures().requests), (0, 0));
+    assert!(site.cache.heard(Instant::now()).ago_ms.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_transaction_comes_whole_and_after_the_look() {
+    let site = Site::started().await;
+    let (vms, mut changes) = site.cache.follow(|view| view.vms.len());
+    assert_eq!(vms, 0);
+    let create = Transaction::new().create_vm(record(1));
+    let created = commit(&*site.store(), create).await.unwrap().revision;
+    let batch = changes.next().await.unwrap();
+    let keys: Vec<_> = batch.iter().map(short).collect();
+    let expected = [
+        (created, Key::Name(record(1).spec().name.clone()), false, true),
+        (created, Key::Number(record(1).number()), false, true),
+        (created, Key::VmRecord(vm_id(1)), false, true),
+    ];
+    assert_eq!(keys, expected);
+    // When a reader receives a change, the view already shows it.
+    assert!(site.cache.read(|view| view.vms[&vm_id(1)].record.is_some()));
+    assert!(matches!(batch[2].told(), Some(Changed::VmRecord(_, None, Some(_)))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_revision_is_reached_even_when_only_others_write() {
+    let site = Site::started().await;
+    let mut changes = site.cache.changes();
+    let revision = site.store().put("tool/x".into(), "1".into()).await.unwrap();
+    site.cache.reached(revision, SOON).await.unwrap();
+    let revision = site.store().put("/no/key/of/ours".into(), "1".into()).await.unwrap();
+    site.cache.reached(revision, SOON).await.unwrap();
+    assert_eq!(come(&mut changes).await, []);
+    assert_eq!(site.cache.figures().keys, 0);
+
+    let late = site.cache.reached(revision + 1, Duration::from_millis(100)).await;
+    let expected = CacheError::Late {
+        wanted: revision + 1,
+        at: revision,
+        waited_ms: 100,
+    };
+    assert_eq!(late, Err(expected));
+}
+
+#[tokio::test(start_paused = true)]
+async fn when_it_stops_everybody_who_waits_hears_of_it() {
+    let site = Site::started().await;
+    let mut changes = site.cache.changes();
+    site.stop.cancel();
+    assert_eq!(site.cache.reached(99, SOON).await, Err(CacheError::Stopped));
+    assert_eq!(changes.next().await, Err(ChangesError::Stopped));
+    assert_eq!(site.cache.changes().next().await, Err(ChangesError::Stopped));
+    assert!(site.cache.revision().changed().await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn hosts_are_heard_when_their_heartbeats_arrive_here() {
+    let (site, host) = (Site::started().await, host_id(1));
+    assert_eq!(site.cache.heard(Instant::now()).ago_ms.get(&host), None);
+    site.put(Entry::Heartbeat(host, heartbeat(1))).await;
+    site.caught_up().await;
+    let arrived = Instant::now();
+    site.put(Entry::Session(host, session(1))).await;
+    let heard = site.cache.heard(arrived + Duration::from_millis(1500));
+    assert_eq!(heard.ago_ms[&host], 1500);
+    tokio::time::advance(Duration::from_secs(3)).await;
+    site.put(Entry::Heartbeat(host, heartbeat(2))).await;
+    site.caught_up().await;
+    assert_eq!(site.cache.heard(Instant::now()).ago_ms[&host], 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn before_the_first_listing_nothing_is_claimed() {
+    let site = Site::new(MemoryKv::default());
+    site.link.cut();
+    let within = Duration::from_millis(500);
+    let waited_ms = 500;
+    assert_eq!(site.cache.listed(within).await, Err(CacheError::Empty { waited_ms }));
+    let figures = site.cache.figures();
+    assert!(!figures.is_following);
+    assert!(figures.behind_ms >= 500, "{figures:?}");
+    site.link.heal();
+    site.cache.listed(SOON).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn heartbeats_that_are_replayed_at_the_start_are_not_heard() {
+    let (store, host) = (MemoryKv::default(), host_id(1));
+    let heartbeat_at = async |site: &Site, sequence| {
+        let revision = site.put(Entry::Heartbeat(host, heartbeat(sequence))).await;
+        site.caught_up().await;
+        revision
+    };
+    let is_heard = |site: &Site, now| {
+        let heard = site.cache.heard(now);
+        heard.ago_ms[&host] < heard.contact.listening_for_ms
+    };
+    let passes = || tokio::time::sleep(Duration::from_secs(1));
+    put(&store, &Entry::Heartbeat(host, heartbeat(1))).await;
+    let site = Site::new(store);
+    *site.link.has_no_leader.lock() = true;
+    site.caught_up().await;
+    passes().await;
+    // Committed before the cache started, and applied only now.
+    let replayed = heartbeat_at(&site, 2).await;
+    passes().await;
+    assert_eq!(site.cache.listens_since(), None);
+    assert!(!is_heard(&site, Instant::now()));
+
+    *site.link.has_no_leader.lock() = false;
+    passes().await;
+    assert_eq!(site.cache.listens_since(), Some(replayed));
+    assert!(!is_heard(&site, Instant::now()));
+    let live = heartbeat_at(&site, 3).await;
+    passes().await;
+    assert!(is_heard(&site, Instant::now()));
+    assert!(live > replayed);
+    // It stays so after another listing.
+    site.behind_its_back(async |site: &Site| {
+        site.put(Entry::Heartbeat(host, heartbeat(4))).await;
+    })
+    .await;
+    assert_eq!(site.cache.listens_since(), Some(replayed));
+}

@@ -1,0 +1,119 @@
+use plasmavmc_types::{Incarnation, Placement};
+
+use super::*;
+use crate::cache::ChangesError;
+use crate::samples::*;
+use crate::{KeepsNewer, cache};
+
+fn placement() -> Entry {
+    let placement = Placement {
+        host: host_id(2),
+        incarnation: Incarnation::FIRST,
+    };
+    Entry::Placement(vm_id(1), placement)
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_cannot_be_read_is_left_out_and_counted_until_it_can() {
+    let site = Site::started().await;
+    let mut changes = site.cache.changes();
+    let key = Key::Placement(vm_id(1));
+    site.put(placement()).await;
+    let revision = site.store().put(row(&key), "\u{ff}nonsense".into()).await.unwrap();
+    site.caught_up().await;
+    assert_eq!(site.cache.problems(), 1);
+    let unreadable = site.cache.unreadable().remove(0);
+    assert_eq!((&unreadable.key, unreadable.revision), (&key, revision));
+    assert!(unreadable.problem.contains("expected value"), "{}", unreadable.problem);
+    assert!(site.cache.read(|view| view.vms.is_empty()));
+
+    // A listing finds nothing new about it.
+    site.behind_its_back(async |_| {}).await;
+    assert_eq!(site.cache.problems(), 1);
+    site.put(placement()).await;
+    site.caught_up().await;
+    assert_eq!(site.cache.problems(), 0);
+    let come = come(&mut changes).await;
+    let sides: Vec<_> = come
+        .iter()
+        .map(|c| (c.before.is_some(), c.after.is_some(), c.is_unreadable))
+        .collect();
+    assert_eq!(sides, [(false, true, false), (true, false, true), (false, true, false)]);
+    assert!(come[1].told().is_none(), "nothing was deleted");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_heartbeat_that_cannot_be_read_is_a_sign_of_life() {
+    let (site, host) = (Site::started().await, host_id(1));
+    site.store().put(row(&Key::Heartbeat(host)), "x".into()).await.unwrap();
+    site.caught_up().await;
+    assert!(site.cache.heard(tokio::time::Instant::now()).ago_ms.contains_key(&host));
+    assert_eq!(site.cache.problems(), 1);
+    site.delete(&Key::Heartbeat(host)).await;
+    site.caught_up().await;
+    assert_eq!(site.cache.problems(), 0);
+    assert!(site.cache.heard(tokio::time::Instant::now()).ago_ms.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_a_newer_version_has_added_stays_when_this_one_writes() {
+    let site = Site::started().await;
+    let kv = KeepsNewer::new(site.store(), site.cache.clone());
+    let entry = Entry::from(record(1));
+    let added = |bytes: Vec<u8>| {
+        let mut value: serde_json::Value = serde_json::from_slice(&bytes).unwrap();
+        value["spec"]["turbo"] = "2.0".into();
+        value.to_string()
+    };
+    let stored = site
+        .store()
+        .put(row(&entry.key()), added(entry.encode()).into())
+        .await
+        .unwrap();
+    site.caught_up().await;
+    let next = record(1).with_power(plasmavmc_types::PowerWanted::Off).unwrap();
+    let write = Transaction::new().expect(entry.key(), stored).put(next.clone());
+    commit(&kv, write).await.unwrap();
+    let read = site
+        .store()
+        .get(row(&entry.key()), Consistency::Stale)
+        .await
+        .unwrap()
+        .kv
+        .unwrap();
+    let value: serde_json::Value = serde_json::from_slice(&read.value).unwrap();
+    assert_eq!(value["spec"]["turbo"], "2.0");
+    assert_eq!(entry.key().decode(&read.value).unwrap(), Entry::from(next));
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_is_written_into_a_format_that_is_not_known() {
+    let site = Site::started().await;
+    let kv = KeepsNewer::new(site.store(), site.cache.clone());
+    commit(&kv, Transaction::new().create_vm(record(1))).await.unwrap();
+    site.store()
+        .put(row(&Key::CONFIG), "{\"format\":3}".into())
+        .await
+        .unwrap();
+    site.caught_up().await;
+    let refused = commit(&kv, Transaction::new().create_vm(record(2)))
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        refused.contains("format 3 is not known") && refused.contains("update this host"),
+        "{refused}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reader_that_is_too_slow_is_told_so() {
+    let site = Site::started().await;
+    let mut changes = site.cache.changes();
+    for _ in 0..=cache::CHANGES_KEPT {
+        site.put(placement()).await;
+        // Each write is a batch of its own.
+        site.caught_up().await;
+    }
+    assert_eq!(changes.next().await, Err(ChangesError::Lagged { missed: 1 }));
+}

@@ -1,0 +1,152 @@
+//! Read, decide, commit: the one loop that retries a change and settles an unknown outcome.
+//!
+//! Must never: commit a change twice, or report a change as refused that may have been committed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use chainfire::kv::{Consistency, Kv, KvError};
+use futures::future::BoxFuture;
+use plasmavmc_core::stored::Key;
+use plasmavmc_core::transaction::{Outcome, Transaction};
+use plasmavmc_core::view::{ClusterView, Heard};
+use tokio::time::Instant;
+
+use crate::cache::{Cache, CacheError};
+use crate::failpoint;
+use crate::write::{WriteError, commit, row};
+
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a change is decided while others change the same keys.
+const MAX_ATTEMPTS: u32 = 12;
+/// How often a transaction is sent again that has not arrived.
+const MAX_RESENDS: u32 = 2;
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum StoreError {
+    #[error("others changed the same object at the same time ({attempts} attempts): try again")]
+    Contended { attempts: u32 },
+    #[error("this server has not received the latest changes within {} ms", .0.as_millis())]
+    Behind(Duration),
+    #[error("this server is stopping")]
+    Stopping,
+    #[error(transparent)]
+    Write(#[from] WriteError),
+}
+
+/// The replicated store together with this server's cache of it. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct Store {
+    pub kv: Arc<dyn Kv>,
+    pub cache: Cache,
+    failpoint: Option<failpoint::Step>,
+}
+
+type Decide<'a> = dyn FnMut(&ClusterView, &Heard) -> Option<Transaction> + Send + 'a;
+
+impl Store {
+    pub fn new(kv: Arc<dyn Kv>, cache: Cache) -> Self {
+        Self {
+            kv,
+            cache,
+            failpoint: None,
+        }
+    }
+
+    /// Returns a handle whose commits pass this failpoint.
+    pub fn with_failpoint(&self, failpoint: failpoint::Step) -> Self {
+        Self {
+            failpoint: Some(failpoint),
+            ..self.clone()
+        }
+    }
+
+    /// Waits until the cache shows everything that was acknowledged before this call.
+    pub async fn catch_up(&self) -> Result<(), StoreError> {
+        let answer = self.kv.get(row(&Key::CONFIG), Consistency::Linearizable).await;
+        self.reached(answer.map_err(WriteError::Kv)?.revision).await
+    }
+
+    /// Waits until the cache shows this revision.
+    pub async fn reached(&self, revision: u64) -> Result<(), StoreError> {
+        let reached = self.cache.reached(revision, CATCH_UP_TIMEOUT).await;
+        reached.map_err(|error| match error {
+            CacheError::Stopped => StoreError::Stopping,
+            _ => StoreError::Behind(CATCH_UP_TIMEOUT),
+        })
+    }
+
+    /// Checks the view, and again after every change, until `find` returns a value.
+    pub async fn wait_for<T>(&self, mut find: impl FnMut(&ClusterView) -> Option<T>) -> Result<T, StoreError> {
+        let mut revision = self.cache.revision();
+        loop {
+            // Marked as seen before the view is read, so that any later change wakes this task.
+            revision.borrow_and_update();
+            if let Some(found) = self.cache.read(&mut find) {
+                return Ok(found);
+            }
+            revision.changed().await.map_err(|_| StoreError::Stopping)?;
+        }
+    }
+
+    /// Commits the transaction that `decide` makes from the latest data, and decides again if that data has changed
+    /// meanwhile. Returns the value of the last decision once the cache shows the change.
+    ///
+    /// `decide` runs while the cache is locked, so it must not read the cache itself.
+    pub async fn change<T: Send, E: From<StoreError> + Send>(
+        &self,
+        mut decide: impl FnMut(&ClusterView, &Heard) -> Result<(Option<Transaction>, T), E> + Send,
+    ) -> Result<T, E> {
+        let mut last = None;
+        let mut erased = |view: &ClusterView, heard: &Heard| last.insert(decide(view, heard)).as_mut().ok()?.0.take();
+        self.retry(&mut erased).await?;
+        last.expect("a change succeeds only after a decision")
+            .map(|(_, value)| value)
+    }
+
+    /// Not generic, so that it is compiled once and not for every caller.
+    fn retry<'a>(&'a self, decide: &'a mut Decide<'a>) -> BoxFuture<'a, Result<(), StoreError>> {
+        Box::pin(async move {
+            for _ in 0..MAX_ATTEMPTS {
+                self.catch_up().await?;
+                let Some(write) = self.cache.look(Instant::now(), |view, heard| decide(view, &heard)) else {
+                    return Ok(());
+                };
+                let sent = commit(&*self.kv, write.clone());
+                let answer = match self.failpoint {
+                    Some(failpoint) => failpoint.around(sent).await,
+                    None => sent.await,
+                };
+                match answer {
+                    Ok(committed) => return self.reached(committed.revision).await,
+                    Err(WriteError::Raced) => {}
+                    Err(unknown @ WriteError::Kv(KvError::OutcomeUnknown { .. })) => match self.settle(&write).await {
+                        Outcome::Committed => return Ok(()),
+                        Outcome::Conflict => {}
+                        Outcome::NotYet | Outcome::Unknown => return Err(unknown.into()),
+                    },
+                    Err(error) => return Err(error.into()),
+                }
+            }
+            Err(StoreError::Contended { attempts: MAX_ATTEMPTS })
+        })
+    }
+
+    /// Finds out what became of a transaction whose answer was lost. One that has not arrived is sent again unchanged:
+    /// it compares what it writes, so only one of the copies can commit.
+    async fn settle(&self, write: &Transaction) -> Outcome {
+        let mut resends = 0..MAX_RESENDS;
+        while self.catch_up().await.is_ok() {
+            match self.cache.read(|view| write.outcome_in(view)) {
+                Outcome::NotYet if resends.next().is_some() => {}
+                outcome => return outcome,
+            }
+            if let Ok(committed) = commit(&*self.kv, write.clone()).await
+                && self.reached(committed.revision).await.is_ok()
+            {
+                return Outcome::Committed;
+            }
+        }
+        Outcome::Unknown
+    }
+}

@@ -1,0 +1,99 @@
+//! The servers of other hosts, and calls to them.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use chainfire::transport;
+use chainfire::transport::ConnectOptions;
+use plasmavmc_core::view::{ClusterView, HostView};
+use plasmavmc_proto::node::node_client::NodeClient;
+use plasmavmc_types::{Address, HostId, HostName};
+use rustls::ClientConfig;
+use tokio::time::timeout;
+use tonic::body::Body;
+use tonic::service::Routes;
+use tonic::transport::server::TcpConnectInfo;
+use tonic::{Response, Status};
+use tower::ServiceExt;
+use tower::util::BoxCloneSyncService;
+
+use crate::task;
+
+/// A client of the service Node, of another server or of this one.
+pub type Server = NodeClient<BoxCloneSyncService<http::Request<Body>, http::Response<Body>, Status>>;
+
+/// The hosts that run VMs, with their addresses in the cluster.
+pub fn hosts(view: &ClusterView) -> impl Iterator<Item = (HostId, &HostName, &Address)> {
+    members(view).filter(|(id, ..)| !view.hosts.get(id).is_some_and(HostView::is_witness))
+}
+
+/// The same, with witnesses.
+pub fn members(view: &ClusterView) -> impl Iterator<Item = (HostId, &HostName, &Address)> {
+    view.hosts.iter().filter_map(|(id, host)| {
+        let record = &host.record.as_ref()?.value;
+        Some((*id, record.name(), record.cluster_address()?))
+    })
+}
+
+/// Calls a server. `tls` shows it that this one belongs to the same cluster. If it answers with a stream, that may last
+/// longer than `within`.
+pub async fn ask<T, F>(
+    tls: &Arc<ClientConfig>,
+    address: &Address,
+    within: Duration,
+    call: impl FnOnce(Server) -> F,
+) -> Result<T, Status>
+where
+    F: Future<Output = Result<Response<T>, Status>> + Send,
+{
+    let options = ConnectOptions {
+        tls: Some(Arc::clone(tls)),
+        ..ConnectOptions::default()
+    };
+    let channel = transport::connect(address.as_str(), &options);
+    let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
+    let service = channel.map_err(|error| Status::from_error(Box::new(error)));
+    answer(within, call(NodeClient::new(BoxCloneSyncService::new(service)))).await
+}
+
+/// Calls the service Node of this server without the network, so it also works on a host that is cut off. The limits of
+/// `client` apply.
+pub async fn ask_locally<T, F>(
+    node: &Routes,
+    client: Option<SocketAddr>,
+    within: Duration,
+    call: impl FnOnce(Server) -> F,
+) -> Result<T, Status>
+where
+    F: Future<Output = Result<Response<T>, Status>> + Send,
+{
+    let node = node.clone();
+    let service = tower::service_fn(move |mut request: http::Request<Body>| {
+        request.extensions_mut().insert(TcpConnectInfo {
+            local_addr: None,
+            remote_addr: client,
+        });
+        node.clone().oneshot(request)
+    });
+    answer(
+        within,
+        call(NodeClient::new(BoxCloneSyncService::new(
+            service.map_err(|never| -> Status { match never {} }),
+        ))),
+    )
+    .await
+}
+
+async fn answer<T>(
+    within: Duration,
+    call: impl Future<Output = Result<Response<T>, Status>> + Send,
+) -> Result<T, Status> {
+    match timeout(within, task::boxed(call)).await {
+        Ok(answer) => Ok(answer?.into_inner()),
+        Err(_) => {
+            let seconds = within.as_secs();
+            Err(Status::unavailable(format!("it does not answer within {seconds} s")))
+        }
+    }
+}

@@ -1,0 +1,544 @@
+//! Sample values for tests: one of each kind, with no field at its default. `random` generates arbitrary values.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU16;
+
+use plasmavmc_core::stored::{Format, KeptDisks, PlacementMode, Recovery};
+use plasmavmc_types::*;
+use uuid::Uuid;
+
+mod points;
+mod random;
+
+pub use random::*;
+
+use crate::{AuditRecord, CallOutcome, ClusterConfig, DecisionId, DroppedImage, Entry, Request, Token, User};
+
+pub fn uuid(n: u128) -> Uuid {
+    Uuid::from_u128(n)
+}
+
+pub fn vm_id(n: u128) -> VmId {
+    VmId::from_uuid(uuid(n))
+}
+
+pub fn host_id(n: u128) -> HostId {
+    HostId::from_uuid(uuid(n))
+}
+
+pub fn label(text: &str) -> ShortName {
+    ShortName::new(text).unwrap()
+}
+
+fn volume(name: String) -> Volume {
+    Volume {
+        pool: PoolName::new(name.clone()).unwrap(),
+        volume: label(&name),
+    }
+}
+
+/// A small VM.
+pub fn record(n: u128) -> VmRecord {
+    let name = VmName::new(format!("vm-{n}")).unwrap();
+    let number = VmNumber::new(u32::try_from(n).unwrap() + 100).unwrap();
+    VmRecord::create(vm_id(n), number, VmSpec::new(VmSpecFields::new(name, 1, 512)).unwrap()).unwrap()
+}
+
+pub fn session(epoch: u64) -> Session {
+    Session {
+        epoch: Epoch::from_raw(epoch),
+        instance: InstanceNonce::from_uuid(uuid(0xa1)),
+        boot_id: BootId::from_uuid(uuid(0xb2)),
+        state: SessionState::Open,
+    }
+}
+
+pub fn heartbeat(sequence: u64) -> Heartbeat {
+    Heartbeat::new(HeartbeatFields {
+        epoch: Epoch::from_raw(1),
+        instance: InstanceNonce::from_uuid(uuid(0xa1)),
+        boot_id: BootId::from_uuid(uuid(0xb2)),
+        sequence: HeartbeatSequence(sequence),
+        lease_ms: 4000,
+        // These bytes are frozen. `random` covers fields that were added later.
+        failover_ms: 0,
+        capacity: Capacity {
+            vcpus: 8,
+            memory_mb: 16_384,
+        },
+        usage: Usage {
+            vms: 2,
+            vcpus: 3,
+            memory_mb: 1024,
+        },
+        facts: HostFacts {
+            processor: None,
+            pools: vec![PoolName::new("default").unwrap(), PoolName::new("nfs").unwrap()],
+            shared_pools: vec![PoolName::new("nfs").unwrap()],
+            pool_ids: BTreeMap::new(),
+            pool_places: BTreeMap::new(),
+            bridges: vec![BridgeName::new("br0").unwrap()],
+            uplink: None,
+            absent_pools: Vec::new(),
+            files: Vec::new(),
+            accelerator: "tcg: no /dev/kvm".to_owned(),
+            kvm_problem: None,
+            version: "0.1.0".to_owned(),
+            warnings: vec!["an orphan".to_owned()],
+        },
+    })
+    .unwrap()
+}
+
+pub fn decision(at_ms: u64) -> Decision {
+    Decision {
+        at_ms,
+        kind: "place".to_owned(),
+        vm: Some(vm_id(1)),
+        host: Some(host_id(2)),
+        text: "vm-1 goes to alpha".to_owned(),
+        evidence: vec!["alpha has room (revision 17)".to_owned()],
+    }
+}
+
+pub fn operation(n: u128) -> Operation {
+    Operation {
+        id: OperationId::from_uuid(uuid(n)),
+        task: Task::Lifecycle {
+            kind: OperationKind::Stop { force: true },
+            vm: vm_id(1),
+            name: VmName::new("vm-1").unwrap(),
+        },
+        requester: None,
+        progress: Progress::default(),
+        state: OperationState::Failed(OperationError {
+            code: 9,
+            reason: "AGENT_SILENT".to_owned(),
+            message: "the guest agent did not answer".to_owned(),
+        }),
+        step: "asks the agent".to_owned(),
+        created_at_ms: 1_700_000_000_001,
+        updated_at_ms: 1_700_000_000_002,
+        deadline_ms: 1_700_000_000_003,
+        cancel_requested: true,
+        runner: Some((host_id(2), Epoch::from_raw(3))),
+        steps: Vec::new(),
+    }
+}
+
+pub fn network() -> Network {
+    Network {
+        name: label("lan"),
+        kind: NetworkKind::Lan(Lan {
+            bridge: BridgeName::new("br0").unwrap(),
+            bridges: [(HostName::new("alpha").unwrap(), BridgeName::new("vmbr0").unwrap())].into(),
+            direct: false,
+            vlan: None,
+        }),
+    }
+}
+
+pub fn image() -> Image {
+    Image {
+        name: ImageName::new("debian-12").unwrap(),
+        digest: ImageDigest::new([0xa7; 32]),
+        size_mb: 3072,
+        file_bytes: 400_000_000,
+        source: "https://example.org/debian-12.qcow2".to_owned(),
+        published: "sha512:00ff".to_owned(),
+        user: Some(UserName::new("debian").unwrap()),
+        created_at_ms: 1_700_000_000_000,
+        iso: false,
+    }
+}
+
+pub fn kept_disks() -> KeptDisks {
+    KeptDisks {
+        raw_volumes: std::collections::BTreeSet::new(),
+        vm_name: VmName::new("old").unwrap(),
+        at_ms: 17,
+        options: "--disk pool=nfs,volume=root".to_owned(),
+        host: None,
+    }
+}
+
+pub fn job() -> Operation {
+    Operation {
+        id: OperationId::from_uuid(uuid(6)),
+        task: Task::PullImage {
+            image: image().name,
+            source: image().source,
+            pool: PoolName::new("nfs").unwrap(),
+        },
+        state: OperationState::Running,
+        step: "downloads".to_owned(),
+        progress: Progress {
+            done_bytes: 7,
+            total_bytes: 8,
+        },
+        created_at_ms: 1_700_000_000_001,
+        updated_at_ms: 1_700_000_000_002,
+        cancel_requested: true,
+        runner: Some((host_id(2), Epoch::from_raw(3))),
+        deadline_ms: 0,
+        requester: None,
+        steps: Vec::new(),
+    }
+}
+
+pub fn request() -> Request {
+    Request {
+        content_sha256: [7; 32],
+        vm: Some(vm_id(1)),
+        operation: Some(OperationId::from_uuid(uuid(5))),
+        at_ms: 1_700_000_000_000,
+    }
+}
+
+pub fn token() -> Token {
+    Token {
+        secret_sha256: [9; 32],
+        expires_at_ms: 1_700_000_000_000,
+        uses_left: 2,
+    }
+}
+
+pub fn user() -> User {
+    User {
+        password_hash: None,
+        role: Role::Operator,
+        secret_sha256: [8; 32],
+        created_at_ms: 1_700_000_000_000,
+        expires_at_ms: 1_800_000_000_000,
+        // These bytes are frozen. A test of `core::scope` covers it.
+        only: None,
+    }
+}
+
+pub fn audit_record() -> AuditRecord {
+    AuditRecord {
+        at_ms: 17,
+        who: "alice".to_owned(),
+        from: "10.0.0.5".parse().unwrap(),
+        call: "DeleteImage".to_owned(),
+        target: "debian-12".to_owned(),
+        outcome: CallOutcome::Refused("only an admin may do this".to_owned()),
+        again: 3,
+    }
+}
+
+pub fn config() -> ClusterConfig {
+    let fields = TimingsFields {
+        heartbeat_ms: 500,
+        freeze_after_ms: 3000,
+        failover_after_ms: 5000,
+    };
+    ClusterConfig {
+        format: Format,
+        timings: Timings::new(fields).unwrap(),
+        placement: PlacementMode::Pack,
+        // The value in a cluster that was never recovered.
+        recovery: Recovery::default(),
+        ssh_keys: Vec::new(),
+        key_change: None,
+        balance_per_hour: None,
+    }
+}
+
+pub fn host_record() -> HostRecord {
+    let addresses = vec!["alpha:50051".parse().unwrap(), "10.0.0.7:50051".parse().unwrap()];
+    HostRecord::new(host_id(2), HostName::new("alpha").unwrap(), addresses)
+        .unwrap()
+        .with_mode(HostMode::Draining)
+        .with_cluster_address(Some("alpha:50052".parse().unwrap()))
+}
+
+pub fn status() -> VmStatus {
+    VmStatus::new(VmStatusFields {
+        memory_mb: None,
+        incarnation: Incarnation::from_raw(3),
+        leased: true,
+        attempt: AttemptId::from_uuid(uuid(4)),
+        state: ObservedState::Paused {
+            cause: PauseCause::IoError,
+        },
+        process: Some(QemuProcess {
+            pid: 4711,
+            start_time_ticks: 12,
+        }),
+        qemu: Some(QemuRunState::IoError),
+        agent: AgentHealth::NotResponding,
+        last_exit: Some(Exit::Signal(9)),
+        conditions: vec![Condition {
+            name: label("crashed"),
+            text: "QEMU died".to_owned(),
+        }],
+        crashes_at_ms: vec![1_700_000_000_000, 1_700_000_000_500],
+        generation: 6,
+        since_ms: 1_700_000_000_700,
+        volumes: BTreeSet::new(),
+        guest: GuestFacts::default(),
+        ready_since_ms: None,
+    })
+    .unwrap()
+}
+
+/// A disk with no field at its default, and a disk in a file.
+fn full_disks() -> Vec<Disk> {
+    let volume = |name: &str| DiskLocation::Volume {
+        pool: PoolName::new("nfs").unwrap(),
+        volume: label(name),
+    };
+    let disk = Disk {
+        read_only: true,
+        backing: vec![BackingImage {
+            location: volume("base"),
+            format: DiskFormat::Raw,
+        }],
+        bus: DiskBus::VirtioScsi,
+        cache: DiskCache::Directsync,
+        aio: DiskAio::Native,
+        discard: DiskDiscard::Ignore,
+        serial: Some(DiskSerial::new("S1").unwrap()),
+        ..Disk::new(label("root"), volume("root"), 10_240)
+    };
+    let raw = Disk {
+        format: DiskFormat::Raw,
+        ..Disk::new(
+            label("data"),
+            DiskLocation::File {
+                path: "/srv/data".into(),
+            },
+            1,
+        )
+    };
+    vec![disk, raw]
+}
+
+/// A VM with no field at its default.
+pub fn full_record() -> VmRecord {
+    let nic = Nic {
+        queues: 4,
+        ..Nic::new(
+            label("net0"),
+            "52:54:00:12:34:56".parse().unwrap(),
+            NicNetwork::Bridge(BridgeName::new("br0").unwrap()),
+        )
+    };
+    let spec = VmSpec::new(VmSpecFields {
+        cpu: Cpu {
+            sockets: 2,
+            model: Some(CpuModel::new("max").unwrap()),
+        },
+        machine: MachineType::new("pc-q35-7.2").unwrap(),
+        firmware: Firmware::Uefi { secure_boot: true },
+        direct_boot: Some(DirectBoot {
+            kernel: "/boot/vmlinuz".into(),
+            initrd: Some("/boot/initrd".into()),
+            cmdline: "quiet".to_owned(),
+        }),
+        disks: full_disks(),
+        cdroms: vec![Cdrom {
+            name: label("cd"),
+            image: Some(DiskLocation::File {
+                path: "/srv/seed.iso".into(),
+            }),
+            iso: None,
+        }],
+        nics: vec![nic],
+        boot_order: vec![label("root"), label("net0")],
+        display: Display::None,
+        rng: false,
+        balloon: false,
+        pvpanic: false,
+        watchdog: GuestWatchdog::I6300esb,
+        agent: AgentPolicy::Optional,
+        ha: HaPolicy::On,
+        priority: 200,
+        restart: RestartPolicy::OnCrash { tries: 5, window_s: 60 },
+        depends_on: vec![Dependency {
+            vm: vm_id(8),
+            until: DependencyReached::Running,
+        }],
+        start_delay_s: 5,
+        start_paused: true,
+        labels: [(LabelKey::new("env").unwrap(), LabelValue::new("prod").unwrap())].into(),
+        affinity: Affinity {
+            hosts: vec![HostName::new("alpha").unwrap()],
+            apart_from: vec![vm_id(9)],
+            together_with: vec![vm_id(10)],
+            // These bytes are frozen. `random` covers fields that were added later.
+            ..Affinity::default()
+        },
+        ..VmSpecFields::new(VmName::new("web-1").unwrap(), 4, 2048)
+    });
+    VmRecord::from_parts(VmRecordParts {
+        id: vm_id(1),
+        number: VmNumber::new(101).unwrap(),
+        spec: spec.unwrap(),
+        power: PowerWanted::Off,
+        generation: Generation::from_raw(6),
+        deleted: true,
+        keeps_disks: false,
+        created_at_ms: 1_700_000_000_000,
+        former_raw_volumes: std::collections::BTreeSet::new(),
+        temporary: false,
+    })
+    .unwrap()
+}
+
+pub fn environment() -> Environment {
+    Environment {
+        name: label("shop"),
+        objects: [
+            EnvironmentObject::Vm {
+                id: vm_id(1),
+                name: VmName::new("web-1").unwrap(),
+            },
+            EnvironmentObject::Network(label("backend")),
+            EnvironmentObject::Image(image().name),
+        ]
+        .into(),
+        scripts: [DoneScript {
+            vm: vm_id(1),
+            name: label("packages"),
+            sha256: "00ff".to_owned(),
+        }]
+        .into(),
+        applied_at_ms: 17,
+        applied_by: "alice".to_owned(),
+    }
+}
+
+pub fn copies() -> Copies {
+    let copy = |state, left_at_ms| Copy {
+        id: CopiesEpoch::FIRST,
+        state,
+        boot: Some(BootId::from_uuid(uuid(0xb2))),
+        export: CopiesEpoch::from_raw(7),
+        full: true,
+        drop: true,
+        left_at_ms,
+    };
+    Copies {
+        epoch: CopiesEpoch::from_raw(9),
+        live: true,
+        clean: false,
+        moving: Some(CopiesMove {
+            to: host_id(2),
+            attempt: AttemptId::from_uuid(uuid(4)),
+        }),
+        copies: [
+            (host_id(2), copy(CopyState::In, 0)),
+            (host_id(3), copy(CopyState::Out, 17)),
+            (host_id(4), copy(CopyState::Copying, 0)),
+            (host_id(5), copy(CopyState::Spared, 0)),
+        ]
+        .into(),
+    }
+}
+
+fn migration() -> plasmavmc_types::Migration {
+    let side = |number: u64| plasmavmc_types::MigrationSide {
+        placement: Placement {
+            host: host_id(number.into()),
+            incarnation: Incarnation::from_raw(number + 1),
+        },
+        attempt: AttemptId::from_uuid(uuid(u128::from(number) + 2)),
+        session: number + 10,
+    };
+    let process = QemuProcess {
+        pid: 4711,
+        start_time_ticks: 17,
+    };
+    plasmavmc_types::Migration {
+        operation: OperationId::from_uuid(uuid(5)),
+        from: side(2),
+        to: side(3),
+        copies_disks: true,
+        bandwidth_mb: std::num::NonZeroU64::new(50),
+        receiver: Some(plasmavmc_types::Receiver { process, leased: true }),
+    }
+}
+
+/// One value of each kind, with no field at its default.
+pub fn one_of_each() -> Vec<Entry> {
+    let (vm, host) = (vm_id(1), host_id(2));
+    let placement = Placement {
+        host,
+        incarnation: Incarnation::from_raw(3),
+    };
+    let decided = DecisionId {
+        at_ms: 17,
+        salt: 0xbeef,
+    };
+    vec![
+        config().into(),
+        host_record().into(),
+        Entry::Session(host, session(3).fenced()),
+        Entry::Heartbeat(host, heartbeat(0x0102)),
+        full_record().into(),
+        Entry::Placement(vm, placement),
+        Entry::Status(vm, status()),
+        Entry::Copies(vm, copies()),
+        Entry::Migration(vm, migration()),
+        Entry::Points(vm, points::of_vm()),
+        Entry::PoolStamps(host, [(PoolName::new("default").unwrap(), 17)].into()),
+        Entry::Name(VmName::new("web-1").unwrap(), vm),
+        Entry::Number(VmNumber::new(101).unwrap(), vm),
+        network().into(),
+        Entry::Address("private/10.90.1.10".parse().unwrap(), vm),
+        Entry::ExposedPort(NonZeroU16::new(8080).unwrap(), vm),
+        image().into(),
+        Entry::DroppedImage(
+            ImageDigest::new([0xb8; 32]),
+            DroppedImage {
+                at_ms: 17,
+                unless_added_by: None,
+            },
+        ),
+        Entry::KeptDisks(vm_id(3), kept_disks()),
+        job().into(),
+        Entry::Request(RequestId::new("r-1").unwrap(), request()),
+        operation(5).into(),
+        Entry::Decision(decided, decision(17)),
+        Entry::Token(TokenId::new("t-1").unwrap(), token()),
+        Entry::User(UserName::new("alice").unwrap(), user()),
+        Entry::Audit(decided, audit_record()),
+        environment().into(),
+        Entry::Login(TokenId::new("l-2").unwrap(), login()),
+        Entry::Alerts(super::TheCluster, alerts()),
+        Entry::BackupTarget(points::name("nas"), points::target()),
+        Entry::BackupPlan(points::name("nightly"), points::plan()),
+    ]
+}
+
+fn login() -> super::Login {
+    super::Login {
+        owner: super::LoginOwner::User {
+            name: UserName::new("alice").unwrap(),
+            created_at_ms: 17,
+        },
+        kind: super::LoginKind::Spare,
+        secret_sha256: [7; 32],
+        expires_at_ms: 18,
+        browser: TokenId::new("l-1").unwrap(),
+        authority: "abc".to_owned(),
+    }
+}
+
+fn alerts() -> super::Alerts {
+    let mail = super::Mail {
+        server: "smtps://mail.lan".to_owned(),
+        user: "u".to_owned(),
+        password: "p".to_owned(),
+        from: "a@lan".to_owned(),
+        to: vec!["b@lan".to_owned()],
+    };
+    super::Alerts {
+        webhook: Some("http://chat.lan/x".to_owned()),
+        mail: Some(mail),
+        open: [("host h1".to_owned(), "host h1 is dead".to_owned())].into(),
+        problem: "late".to_owned(),
+    }
+}

@@ -1,0 +1,115 @@
+//! Sending a transaction to the store.
+//!
+//! ```text
+//!   let reported = Transaction::new()
+//!       .expect(Key::Session(host), session.revision)
+//!       .expect(Key::Placement(vm), placement.revision)
+//!       .expect_seen(Key::Status(vm), view.status.as_ref())
+//!       .put(Entry::Status(vm, status));
+//!   commit(&*kv, reported).await
+//! ```
+//! Every writer compares the revisions that its decision was based on (I6). A write whose key is not compared is
+//! refused before it is sent. A transaction that raced is never repeated unchanged: read again, decide again.
+
+use std::time::Duration;
+
+use chainfire::kv;
+use chainfire::kv::{Compare, Kv, KvError, Op, Relation, Revision, Txn};
+use futures::future::BoxFuture;
+use plasmavmc_core::stored::{DecisionId, Entry, Key};
+use plasmavmc_core::transaction::Transaction;
+use plasmavmc_types::HeartbeatSequence;
+
+/// The default deadline of a commit. It is longer than the store's own deadlines.
+const COMMIT_WITHIN: Duration = Duration::from_secs(15);
+
+/// A committed transaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Committed {
+    /// The revision of everything it wrote.
+    pub revision: Revision,
+}
+
+/// Why nothing was written. With [`KvError::OutcomeUnknown`], something may have been written.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum WriteError {
+    #[error("something it was decided on has changed since: look again")]
+    Raced,
+    #[error("{key} is written without comparing what is there, which is a mistake in the program")]
+    Unguarded { key: Key },
+    #[error(transparent)]
+    Kv(#[from] KvError),
+}
+
+/// The key in the store's format.
+pub fn row(key: &Key) -> kv::Key {
+    kv::Key::from(key.to_string())
+}
+
+/// The future is boxed, so that the futures of its many callers do not contain it.
+pub fn commit(kv: &dyn Kv, transaction: Transaction) -> BoxFuture<'_, Result<Committed, WriteError>> {
+    Box::pin(commit_within(kv, transaction, COMMIT_WITHIN))
+}
+
+/// Commits, or reports after `within` that the outcome is unknown.
+pub async fn commit_within(kv: &dyn Kv, transaction: Transaction, within: Duration) -> Result<Committed, WriteError> {
+    let txn = txn_of(transaction)?;
+    let Ok(answer) = tokio::time::timeout(within, kv.txn(txn)).await else {
+        let reason = format!("the store did not answer within {} ms", within.as_millis());
+        return Err(KvError::OutcomeUnknown { reason }.into());
+    };
+    let answer = answer?;
+    match answer.succeeded {
+        true => Ok(Committed {
+            revision: answer.revision,
+        }),
+        false => Err(WriteError::Raced),
+    }
+}
+
+fn txn_of(transaction: Transaction) -> Result<Txn, WriteError> {
+    if let Some(key) = transaction.unguarded().into_iter().next() {
+        return Err(WriteError::Unguarded { key });
+    }
+    let Transaction {
+        mut expects,
+        mut puts,
+        deletes,
+        heartbeat,
+        decision,
+    } = transaction;
+    if let Some(decision) = decision {
+        // The salt distinguishes decisions of the same millisecond.
+        let id = DecisionId {
+            at_ms: decision.at_ms,
+            salt: rand::random(),
+        };
+        expects.insert(Key::Decision(id), 0);
+        puts.push(Entry::Decision(id, decision));
+    }
+    let is_as_seen = |(key, revision): (&Key, &Revision)| Compare::mod_revision(row(key), Relation::Equal, *revision);
+    let mut compares: Vec<Compare> = expects.iter().map(is_as_seen).collect();
+    if let Some((host, heartbeat)) = heartbeat {
+        let key = row(&Key::Heartbeat(host));
+        compares.push(Compare::value(key, Relation::Less, beginning(heartbeat.sequence)));
+        puts.push(Entry::Heartbeat(host, heartbeat));
+    }
+    let deletes = deletes.iter().map(|key| Op::Delete { key: row(key) });
+    let puts = puts.iter().map(|entry| Op::Put {
+        key: row(&entry.key()),
+        value: entry.encode().into(),
+    });
+    Ok(Txn {
+        compares,
+        success: deletes.chain(puts).collect(),
+        ..Txn::default()
+    })
+}
+
+/// The first bytes of a heartbeat. Those of earlier heartbeats compare as less.
+fn beginning(sequence: HeartbeatSequence) -> Vec<u8> {
+    format!("{{\"sequence\":\"{}\"", String::from(sequence)).into_bytes()
+}
+
+#[cfg(test)]
+mod tests;
