@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use plasmavmc_core::copies::{Known, told};
 use plasmavmc_core::liveness::FENCE;
 use plasmavmc_core::migration::cpu::common_model;
+use plasmavmc_core::replicas::{Known, told};
 use plasmavmc_core::view::{ClusterView, Heard, HostView, Stored, VmView};
 use plasmavmc_core::visible;
 use plasmavmc_core::visible::HostState;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use plasmavmc_core::points;
+use plasmavmc_core::snapshots;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::snapshot_service_server::SnapshotService;
@@ -100,7 +100,7 @@ impl SnapshotService for Api {
             mut snapshots,
             replaced,
             ..
-        } = backend.cache.read(|view| points::of(view, vm));
+        } = backend.cache.read(|view| snapshots::of(view, vm));
         snapshots.extend(replaced.as_ref().and_then(as_snapshot));
         let holders = if snapshots.is_empty() {
             Vec::new()
@@ -140,12 +140,12 @@ impl SnapshotService for Api {
         let name = name_in("snapshot", &request.snapshot)?;
         let delete = |view: &ClusterView| {
             let vm = backend.find_vm(view, &request.id)?;
-            if points::replaced(view, vm, &name).is_some() {
-                return Ok((points::edit(view, vm, |points| points.replaced = None), None));
+            if snapshots::replaced(view, vm, &name).is_some() {
+                return Ok((snapshots::edit(view, vm, |points| points.replaced = None), None));
             }
-            let (index, _) = points::find(view, vm, &name)?;
-            let write = points::edit(view, vm, |points| drop(points.snapshots.remove(index)));
-            Ok((write, points::why_space_stays(view, vm, index)))
+            let (index, _) = snapshots::find(view, vm, &name)?;
+            let write = snapshots::edit(view, vm, |points| drop(points.snapshots.remove(index)));
+            Ok((write, snapshots::why_space_stays(view, vm, index)))
         };
         let warning = backend.change_to(delete).await?.unwrap_or_default();
         Ok(Response::new(DeleteSnapshotResponse { warning }))

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use plasmavmc_types::{HostId, VmId, VmState};
 
-use crate::copies::Known;
 use crate::problem::{BySubject, LONG_MS, Problem, SHORT_MS};
+use crate::replicas::Known;
 use crate::view::{ClusterView, Heard};
 use crate::visible::{self, HostState};
 
@@ -25,7 +25,7 @@ pub fn problems(
     now_ms: u64,
 ) -> BySubject<Problem> {
     let mut found = crate::backups::problems(view, now_ms);
-    found.extend(crate::points::problems(view));
+    found.extend(crate::snapshots::problems(view));
     let mut add = |subject: String, after_ms: u64, text: String| found.insert(subject, Problem { text, after_ms });
     for (id, host) in view.hosts.iter().filter(|(_, host)| host.record.is_some()) {
         let (name, shown) = (view.host_name(*id), visible::host(view, heard, *id));

@@ -8,7 +8,7 @@ use plasmavmc_types::{
 
 use crate::audit::{AuditRecord, CallOutcome};
 use crate::conditions::waits_for_room;
-use crate::copies::COPIES;
+use crate::replicas::COPIES;
 use crate::stored::Changed;
 use crate::view::ClusterView;
 

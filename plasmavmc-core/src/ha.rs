@@ -8,8 +8,8 @@
 
 use plasmavmc_types::{Firmware, HaPolicy, Heartbeat, HostFacts, HostId, Nic, PoolName, VmRecord, VmSpec};
 
-use crate::copies::{COPIES, Known, record};
 use crate::opened::{Opened, opened_in_place};
+use crate::replicas::{COPIES, Known, record};
 use crate::view::{ClusterView, HostView};
 
 /// With fewer voters, the store cannot lose one of them and continue.

@@ -15,9 +15,9 @@
 //!   boot        what a VM waits for before it starts
 //!   ready       how a host learns that a VM is ready for those that depend on it
 //!   opened      what QEMU opens for a VM, and which hosts can open the same
-//!   copies      which host has which bytes of replicated disks
+//!   replicas    which host has which bytes of replicated disks
 //!   volumes     which VM has a volume, and which volumes no VM has any more
-//!   environment in which order VMs are created, what an environment gives up, and which scripts are due
+//!   environments  in which order VMs are created, what an environment gives up, and which scripts are due
 //!   originals   which disks can be copied, and which VMs wait for the end of that
 //!   devices     which changes apply to a running VM at once, and which wait for its next start
 //!   ha          whether a VM is leased: frozen without contact, and started elsewhere
@@ -46,9 +46,8 @@ pub mod backups;
 pub mod boot;
 pub mod code;
 pub mod conditions;
-pub mod copies;
 pub mod devices;
-pub mod environment;
+pub mod environments;
 pub mod events;
 pub mod explain;
 pub mod exposed;
@@ -62,17 +61,18 @@ pub mod operations;
 pub mod originals;
 pub mod placement;
 pub mod plan;
-pub mod points;
 pub mod problem;
 pub mod protection;
 pub mod ready;
 pub mod reconcile;
 pub mod rekey;
+pub mod replicas;
 pub mod restart;
 pub mod restored;
 pub mod room;
 pub mod scope;
 pub mod session;
+pub mod snapshots;
 pub mod stored;
 pub mod terms;
 pub mod transaction;

@@ -1,7 +1,7 @@
 //! Disks of VMs that images are made from.
 //!
 //! A disk is read only while its VM is off. The job that reads it is written only if the VM's record has not changed
-//! since [`original`] looked at it, and a start that comes later waits for the end of this job (`points::image_job_of`).
+//! since [`original`] looked at it, and a start that comes later waits for the end of this job (`snapshots::image_job_of`).
 //!
 //! Must never: let a guest write to a disk while it is read.
 
@@ -45,7 +45,7 @@ pub fn original(view: &ClusterView, vm: VmId, wanted: &str) -> Result<Original, 
         let message = format!("VM {name} is not off: stop it before its disks are copied");
         return refuse("VM_RUNNING", message);
     }
-    if let Some(why) = crate::points::holds_back(view, vm) {
+    if let Some(why) = crate::snapshots::holds_back(view, vm) {
         return refuse("DISKS_BUSY", format!("VM {name} is busy: {why}"));
     }
     let own = spec.disks.iter().filter_map(|disk| Some((disk, disk.own_volume()?)));
@@ -156,7 +156,7 @@ mod tests {
             })
         };
         let waits =
-            |cluster: &Cluster| [1, 2].map(|vm| crate::points::image_job_of(&cluster.view, vm_id(vm)).is_some());
+            |cluster: &Cluster| [1, 2].map(|vm| crate::snapshots::image_job_of(&cluster.view, vm_id(vm)).is_some());
         assert_eq!(waits(&reading(OperationState::Running)), [true, false]);
         assert_eq!(waits(&reading(OperationState::Done)), [false, false]);
         assert_eq!(waits(&stopped().with_vm(2).with_job(1, 2, |_| ())), [false, false]);

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use plasmavmc_types::{HaPolicy, HostId, PowerWanted, VmId};
 
-use crate::copies::{Known, leader};
 use crate::ha::{Leasing, leasing};
 use crate::placement::{Loads, Roll};
+use crate::replicas::{Known, leader};
 use crate::view::{ClusterView, Heard};
 use crate::visible::runs_nowhere;
 use crate::{boot, terms};

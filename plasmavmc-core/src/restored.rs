@@ -18,7 +18,7 @@ use crate::backups::{OPEN_LABEL, TEST_LABEL};
 use crate::code::Code;
 use crate::lifecycle::{Rejection, refusal};
 use crate::placement::{Loads, Roll};
-use crate::points;
+use crate::snapshots;
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, Heard, Stored, VmView};
@@ -260,7 +260,7 @@ impl Predecessor {
         Self {
             id,
             spec: record.map(|record| record.value.spec().clone()),
-            former_ids: points::of(view, id).former_ids,
+            former_ids: snapshots::of(view, id).former_ids,
         }
     }
 

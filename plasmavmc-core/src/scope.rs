@@ -15,7 +15,7 @@ use plasmavmc_types::{
 
 use crate::code::Code;
 use crate::lifecycle::{Rejection, refusal};
-use crate::points;
+use crate::snapshots;
 use crate::stored::{Entry, Key, Limits, User};
 use crate::transaction::Transaction;
 use crate::view::ClusterView;
@@ -305,9 +305,9 @@ fn refuse_foreign_label(
 /// start, and a snapshot can grow as large as the disks.
 fn amounts_of(view: &ClusterView, vm: VmId, spec: &VmSpec, new_snapshots: u64) -> [u64; 3] {
     let running_mb = view.vms.get(&vm).map_or(0, running_memory_mb);
-    let being_taken = points::jobs_of(view, vm).filter(|(_, work)| matches!(work, DiskWork::Snapshot { .. }));
-    let stored = points::of(view, vm);
-    let sealed: BTreeSet<_> = points::restorable_snapshots(&stored)
+    let being_taken = snapshots::jobs_of(view, vm).filter(|(_, work)| matches!(work, DiskWork::Snapshot { .. }));
+    let stored = snapshots::of(view, vm);
+    let sealed: BTreeSet<_> = snapshots::restorable_snapshots(&stored)
         .map(|snapshot| snapshot.job)
         .collect();
     let snapshots = (sealed.len() + stored.replaced.iter().count() + being_taken.count()) as u64 + new_snapshots;

@@ -1,6 +1,6 @@
 //! Stores an operation on disks or a repository, for the host that carries it out.
 
-use plasmavmc_core::points::AtHome;
+use plasmavmc_core::snapshots::AtHome;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
 use plasmavmc_types::{DiskWork, HostId, Task, VmId};

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_core::code::Code;
 use plasmavmc_core::lifecycle::{refusal, refuse_protected};
-use plasmavmc_core::points::AtHome;
 use plasmavmc_core::restored::{Predecessor, Purpose};
+use plasmavmc_core::snapshots::AtHome;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::{points, restored};
+use plasmavmc_core::{restored, snapshots};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::RestoreBackupRequest;
 use plasmavmc_store::Transaction;
@@ -247,7 +247,7 @@ pub fn host_of(view: &ClusterView, vm: VmId) -> (String, bool) {
 }
 
 pub fn last_backup(view: &ClusterView, vm: VmId, target: &ShortName) -> Result<LastBackup, ApiError> {
-    let mut states: BTreeMap<ShortName, BackupState> = points::of(view, vm).backups;
+    let mut states: BTreeMap<ShortName, BackupState> = snapshots::of(view, vm).backups;
     states.remove(target).and_then(|state| state.last).ok_or_else(|| {
         let vm = view.vm_name(vm);
         let message = format!("VM {vm} has no backup in {target} yet: create one first");

@@ -2,7 +2,7 @@
 
 use plasmavmc_core::problem::{BySubject, Problem};
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::{backups, points, restored};
+use plasmavmc_core::{backups, restored, snapshots};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::backup_service_server::BackupService;
 use plasmavmc_proto::api::{
@@ -32,7 +32,7 @@ pub fn edit_state(
     target: &ShortName,
     change: impl FnOnce(&mut BackupState),
 ) -> Transaction {
-    points::edit(view, vm, |points| {
+    snapshots::edit(view, vm, |points| {
         change(points.backups.entry(target.clone()).or_default())
     })
     .unwrap_or_default()
@@ -53,7 +53,7 @@ fn states_of(view: &ClusterView, record: &VmRecord, problems: &BySubject<Problem
     let (vm, plans, mut states) = (
         record.id(),
         backups::plans_of(view, record),
-        points::of(view, record.id()).backups,
+        snapshots::of(view, record.id()).backups,
     );
     let blank = api::BackupState {
         vm_id: vm.to_string(),
@@ -254,7 +254,7 @@ impl BackupService for Api {
             state.last.take_if(|last| last.id == id);
             state.booted.take_if(|booted| booted.id == id);
         };
-        let exists = |view: &ClusterView| points::of(view, vm).backups.contains_key(&target);
+        let exists = |view: &ClusterView| snapshots::of(view, vm).backups.contains_key(&target);
         backend
             .change(|view| Ok(exists(view).then(|| edit_state(view, vm, &target, forget))))
             .await?;

@@ -5,7 +5,7 @@ use std::num::{NonZeroU32, NonZeroU64};
 
 use plasmavmc_core::code::Code;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::{backups, points};
+use plasmavmc_core::{backups, snapshots};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::{AddBackupTargetRequest, AddBackupTargetResponse, BackupSettings};
 use plasmavmc_store::clock::{utc_offset_s, wall_ms};
@@ -119,13 +119,13 @@ pub async fn add(
     open_or_create(host, &repository, is_given).await?;
     let stale = |view: &ClusterView| -> Vec<VmId> {
         let vms = view.vms.keys().copied();
-        vms.filter(|vm| is_new && points::of(view, *vm).backups.contains_key(&name))
+        vms.filter(|vm| is_new && snapshots::of(view, *vm).backups.contains_key(&name))
             .collect()
     };
     // An earlier target of this name may have been another repository.
     for vm in backend.cache.read(stale) {
         backend
-            .change(|view| Ok(points::edit(view, vm, |points| drop(points.backups.remove(&name)))))
+            .change(|view| Ok(snapshots::edit(view, vm, |points| drop(points.backups.remove(&name)))))
             .await?;
     }
     let target = BackupTarget {

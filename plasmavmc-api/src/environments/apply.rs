@@ -15,7 +15,7 @@ use std::sync::Arc;
 use futures::future::join_all;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt, stream};
-use plasmavmc_core::environment::what_exists;
+use plasmavmc_core::environments::what_exists;
 use plasmavmc_core::operations;
 use plasmavmc_core::scope::Scope;
 use plasmavmc_core::view::ClusterView;

@@ -9,7 +9,7 @@ use plasmavmc_core::operations::plans;
 use plasmavmc_core::operations::workflow::Builder;
 use plasmavmc_core::placement::lacks_at_home;
 use plasmavmc_core::view::{ClusterView, Heard};
-use plasmavmc_core::{migration, plan, points, visible};
+use plasmavmc_core::{migration, plan, snapshots, visible};
 use plasmavmc_proto::api;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Transaction, failpoint, new_operation_id};
@@ -164,7 +164,7 @@ pub fn decide(
     if let Some(migration) = migration {
         write = migration::begin(write, id, migration);
     }
-    Ok(points::note_order(view, id, (order.kind, order.job), write)?)
+    Ok(snapshots::note_order(view, id, (order.kind, order.job), write)?)
 }
 
 /// Refuses to restart a VM that could not start again. Only its host can check the files of its disks.

@@ -1,9 +1,9 @@
 //! CreateVm.
 
 use plasmavmc_core::addresses::with_addresses;
-use plasmavmc_core::copies::record;
 use plasmavmc_core::ha;
 use plasmavmc_core::lifecycle::Admission;
+use plasmavmc_core::replicas::record;
 use plasmavmc_core::scope::find_referenced;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use plasmavmc_core::code::Code;
-use plasmavmc_core::copies::Known;
-use plasmavmc_core::copies::accept::accept;
 use plasmavmc_core::lifecycle::Rejection;
+use plasmavmc_core::replicas::Known;
+use plasmavmc_core::replicas::accept::accept;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
 use plasmavmc_proto::node::FindCopyRequest;

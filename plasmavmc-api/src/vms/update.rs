@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use plasmavmc_core::addresses::{refuse_change, with_addresses};
 use plasmavmc_core::code::Code;
-use plasmavmc_core::copies::record;
 use plasmavmc_core::devices::Difference;
 use plasmavmc_core::lifecycle::Rejection;
+use plasmavmc_core::replicas::record;
 use plasmavmc_core::scope::find_referenced;
 use plasmavmc_core::view::{ClusterView, Stored};
 use plasmavmc_core::{backups, migration};

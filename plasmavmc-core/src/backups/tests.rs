@@ -4,8 +4,8 @@ use std::num::NonZeroU64;
 use plasmavmc_types::{BackupTarget, BootedBackup, Keep, OperationState, Repository};
 
 use super::*;
-use crate::points::tests::{change, disk, name, with_disk, with_work};
 use crate::samples::{Cluster, host_id, operation_id, vm_id};
+use crate::snapshots::tests::{change, disk, name, with_disk, with_work};
 use crate::stored::Entry;
 
 const HOUR_MS: u64 = 3_600_000;

@@ -23,10 +23,10 @@ use plasmavmc_types::{
 };
 
 use crate::code::Code;
-use crate::copies::{Known, record};
 use crate::devices::Difference;
 use crate::lifecycle::{Admission, Rejection, admit, refusal};
 use crate::placement::{Asked, Loads, Roll};
+use crate::replicas::{Known, record};
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, Heard, Stored, VmView};

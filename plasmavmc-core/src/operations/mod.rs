@@ -18,11 +18,11 @@ use plasmavmc_types::{DiskWork, HostId, Operation, OperationError, OperationId, 
 
 use crate::code::Code;
 use crate::lifecycle::{Rejection, patience_ms, refusal};
-use crate::points::{self, AtHome};
+use crate::snapshots::{self, AtHome};
 use crate::stored::Key;
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, Stored};
-use crate::{backups, environment};
+use crate::{backups, environments};
 
 /// The reasons of [`cancelled`] and [`interrupted`].
 pub const CANCELLED: &str = "OPERATION_CANCELLED";
@@ -83,7 +83,7 @@ pub fn admit(
             name,
             work: DiskWork::Recreate { .. } | DiskWork::Open { .. } | DiskWork::Import,
         } => {
-            if let Some((other, _)) = points::jobs_of(view, *vm).next() {
+            if let Some((other, _)) = snapshots::jobs_of(view, *vm).next() {
                 let message = format!("VM {name} is being created already, by operation {}", other.id);
                 return Err(refusal(Code::Aborted, "OPERATION_IN_PROGRESS", message));
             }
@@ -199,7 +199,7 @@ pub fn finish(view: &ClusterView, stored: &Stored<Operation>, outcome: &Outcome,
     let mut ended = operation.moved(state_after(outcome), outcome.as_deref().unwrap_or_default(), now_ms);
     let write = match (&mut ended.task, outcome) {
         (Task::Workflow(ended), _) => workflow::close(view, ended, now_ms),
-        (Task::ApplyEnvironment { environment }, _) => environment::settle(view, environment),
+        (Task::ApplyEnvironment { environment }, _) => environments::settle(view, environment),
         // Without a recorded failure, a plan repeats an interrupted backup at once.
         (task, Err(error)) if error.reason != HOST_LOST => {
             backups::note_failure(view, task, &error.message, error.reason == "REPOSITORY_DAMAGED", now_ms)

@@ -10,7 +10,7 @@ use plasmavmc_types::{
     VmRecord, VmState,
 };
 
-use crate::copies::{COPIES, Known};
+use crate::replicas::{COPIES, Known};
 use crate::view::{ClusterView, Heard};
 use crate::visible;
 

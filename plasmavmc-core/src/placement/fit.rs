@@ -11,8 +11,8 @@ use plasmavmc_types::{Heartbeat, HostId, HostMode, HostName, HostRecord, NicNetw
 
 use super::Loads;
 use super::load::Besides;
-use crate::copies::{Known, leader};
 use crate::opened::{Opened, opened_in_place};
+use crate::replicas::{Known, leader};
 use crate::view::{ClusterView, Heard, HostView};
 use crate::visible::{HostState, has_lost_host, host};
 use crate::volumes::kept_on;

@@ -23,7 +23,6 @@
 //! compare; decide differently on the same view.
 
 mod cold;
-mod copies;
 mod evidence;
 mod failover;
 mod fence;
@@ -36,6 +35,7 @@ mod migrations;
 mod moves;
 mod notes;
 mod place;
+mod replicas;
 
 use plasmavmc_types::OperationKind;
 use std::collections::{BTreeMap, BTreeSet};

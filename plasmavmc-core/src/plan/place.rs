@@ -4,7 +4,7 @@ use plasmavmc_types::{HostId, Placement, VmId, VmRecord};
 
 use super::{ControlKind, Planning, is_wanted_on, living};
 use crate::boot;
-use crate::copies::{Known, leader};
+use crate::replicas::{Known, leader};
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::{Stored, VmView};

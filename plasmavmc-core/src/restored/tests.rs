@@ -1,8 +1,8 @@
 use plasmavmc_types::{BackingImage, DiskFormat, HostName, ImageName, Nic};
 
 use super::*;
-use crate::points::tests::{disk, name};
 use crate::samples::{Cluster, host_id, operation_id, vm_id};
+use crate::snapshots::tests::{disk, name};
 use crate::visible::is_off;
 
 fn original() -> VmSpec {
@@ -61,9 +61,9 @@ fn a_new_vm_is_stopped_on_its_host_and_waits_for_its_disks() {
     check_free(&view, vm_id(9), &spec).unwrap();
     let write = create(&view, record, (host_id(2), operation_id(1)), None).unwrap();
     assert!(write.unguarded().is_empty() && write.apply_to(&mut view, 900));
-    let home = crate::points::AtHome::of(&view, vm_id(9)).unwrap();
+    let home = crate::snapshots::AtHome::of(&view, vm_id(9)).unwrap();
     assert_eq!((home.host, home.disks().len()), (host_id(2), 1));
-    assert!(is_off(&view.vms[&vm_id(9)]) && crate::points::holds_back(&view, vm_id(9)).is_some());
+    assert!(is_off(&view.vms[&vm_id(9)]) && crate::snapshots::holds_back(&view, vm_id(9)).is_some());
     assert!(check_free(&view, vm_id(8), &spec).is_err());
 }
 

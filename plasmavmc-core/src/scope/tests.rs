@@ -4,8 +4,8 @@ use plasmavmc_types::{Disk, DiskLocation, ExposedPort, PoolName, Role, ShortName
 
 use super::*;
 use crate::exposed;
-use crate::points::tests::{replaced_with, snapshot};
 use crate::samples::{Cluster, vm_id};
+use crate::snapshots::tests::{replaced_with, snapshot};
 use crate::stored::{Amounts, Limits};
 use crate::view::Stored;
 
@@ -204,7 +204,7 @@ fn a_quota_counts_the_memory_that_a_vm_runs_with_and_its_snapshots() {
 #[test]
 fn a_disk_quota_cannot_be_avoided_by_removing_disks_or_by_reverting() {
     let with_quota = |disk_mb| {
-        let mut cluster = crate::points::tests::with_disk(Cluster::of_hosts(1), 1, 1).change(1, |record| {
+        let mut cluster = crate::snapshots::tests::with_disk(Cluster::of_hosts(1), 1, 1).change(1, |record| {
             record.with_spec(record.spec().edit(owned("bob")).unwrap()).unwrap()
         });
         let user = user(Amounts {
@@ -225,7 +225,7 @@ fn a_disk_quota_cannot_be_avoided_by_removing_disks_or_by_reverting() {
     // The disk of 8 MB, a snapshot, the replaced disk with a snapshot of its own, and the new snapshot.
     for (disk_mb, is_allowed) in [(40, true), (39, false)] {
         let (scope, mut cluster) = with_quota(disk_mb);
-        crate::points::tests::change(&mut cluster, 1, |points| {
+        crate::snapshots::tests::change(&mut cluster, 1, |points| {
             points.snapshots = vec![snapshot(7, false)];
             points.replaced = Some(replaced_with(vec![snapshot(8, false)]));
         });

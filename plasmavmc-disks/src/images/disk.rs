@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use plasmavmc_core::originals::Original;
-use plasmavmc_core::points::image_job_of;
+use plasmavmc_core::snapshots::image_job_of;
 use plasmavmc_kvm::argv::Placed;
 use plasmavmc_kvm::image::QemuImg;
 use plasmavmc_storage::import::{Pool, flatten};
@@ -17,7 +17,7 @@ impl Images {
     /// Fails while a disk of this VM is read, sealed or replaced.
     pub fn check_unread(&self, vm: VmId) -> Result<(), CopyError> {
         self.0.cache.read(|view| {
-            if let Some(why) = plasmavmc_core::points::holds_back(view, vm) {
+            if let Some(why) = plasmavmc_core::snapshots::holds_back(view, vm) {
                 return Err(CopyError::Busy(why));
             }
             let read = image_job_of(view, vm).and_then(|job| Some((job, job.task.image()?)));

@@ -1,4 +1,4 @@
-//! The layers of the disks on this host, for snapshots and backups. [`plasmavmc_core::points`] has the rules.
+//! The layers of the disks on this host, for snapshots and backups. [`plasmavmc_core::snapshots`] has the rules.
 //!
 //! ```text
 //!   seal      all disks of a VM at one moment, with its replicas; reads what is sealed
@@ -192,7 +192,7 @@ impl Disks {
         self.catch_up().await?;
         let (spec, points) = self
             .cache()
-            .read(|view| (spec_of(view, vm), plasmavmc_core::points::of(view, vm)));
+            .read(|view| (spec_of(view, vm), plasmavmc_core::snapshots::of(view, vm)));
         let (spec, mut snapshots) = (spec?, points.snapshots);
         let place = Place::of(&self.context, vm, &spec).await?;
         for disk in own_disks(&spec) {
@@ -207,7 +207,7 @@ impl Disks {
                     .own_volume()
                     .is_some_and(|volume| snapshot.volumes.contains(&volume));
                 !is_part
-                    || plasmavmc_core::points::tags_of(snapshot)
+                    || plasmavmc_core::snapshots::tags_of(snapshot)
                         .iter()
                         .any(|tag| tags.contains(tag.as_str()))
             });

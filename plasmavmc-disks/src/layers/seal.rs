@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
-use plasmavmc_core::copies::Known;
-use plasmavmc_core::points;
-use plasmavmc_core::points::AtHome;
+use plasmavmc_core::replicas::Known;
+use plasmavmc_core::snapshots;
+use plasmavmc_core::snapshots::AtHome;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::visible::is_off;
 use plasmavmc_kvm::argv::Layer;
@@ -60,7 +60,7 @@ impl Disks {
     pub async fn seal(&self, vm: VmId, job: OperationId, with_replicas: bool) -> Result<Sealed, DisksError> {
         // A server that has just started may not have adopted the QEMU yet. If it does not in time, the seal says so.
         let is_adopted = |view: &ClusterView| {
-            let runs = points::is_steady(view, vm) && view.vms.get(&vm).is_some_and(|vm| !is_off(vm));
+            let runs = snapshots::is_steady(view, vm) && view.vms.get(&vm).is_some_and(|vm| !is_off(vm));
             (!runs || self.machine(vm).is_some()).then_some(())
         };
         let _ = timeout(ADOPTION_TIMEOUT, self.store.wait_for(is_adopted)).await;
@@ -81,7 +81,7 @@ impl Disks {
         let _turn = self.context.turns.take(vm).await;
         // Hosts look after the layers of those VMs that have a record.
         let is_first = |view: &ClusterView| view.vms.get(&vm).is_some_and(|vm| vm.points.is_none());
-        self.change(|view| Ok(points::edit(view, vm, |_| ()).filter(|_| is_first(view))))
+        self.change(|view| Ok(snapshots::edit(view, vm, |_| ()).filter(|_| is_first(view))))
             .await?;
         let (spec, made, is_off) = self.cache().read(|view| {
             let home = self.at_home(view, vm)?;
@@ -96,7 +96,7 @@ impl Disks {
         let mut disks = BTreeMap::new();
         for disk in made {
             let layers = place.layers(&disk).await?.split_off(1);
-            let sealed = layers.first().filter(|layer| tag_of(layer) == points::tag(job));
+            let sealed = layers.first().filter(|layer| tag_of(layer) == snapshots::tag(job));
             let path = sealed.ok_or(DisksError::Unsteady)?.path.clone();
             let size_bytes = on_disk(move || size_for_people(&path)).await?;
             disks.insert(
@@ -138,12 +138,12 @@ impl Disks {
             (AtHome::of(view, vm).map(|home| home.disks()), is_clean)
         });
         for disk in disks? {
-            let (volume, tag) = (place.volume(&disk)?, points::tag(job));
+            let (volume, tag) = (place.volume(&disk)?, snapshots::tag(job));
             seal_closed(&self.context.qemu_img, &disk.name, &volume, &tag).await?;
         }
         // Copies are equal only after a clean end.
         let on_replicas = with_replicas && is_clean && self.seal_replicas(vm, job, &self.replicas(vm)).await;
-        self.change(|view| Ok(points::edit(view, vm, |points| points.sealing = None)))
+        self.change(|view| Ok(snapshots::edit(view, vm, |points| points.sealing = None)))
             .await?;
         Ok(on_replicas)
     }
@@ -195,7 +195,7 @@ impl Disks {
         chains: &[Chain],
         (job, with_replicas): (OperationId, bool),
     ) -> Result<(Consistency, bool), DisksError> {
-        let (vm, tag, mut prepared) = (machine.key().vm, points::tag(job), Vec::new());
+        let (vm, tag, mut prepared) = (machine.key().vm, snapshots::tag(job), Vec::new());
         for chain in chains {
             prepared.push(chain.prepare(&self.context.qemu_img, &tag).await?);
         }
@@ -274,13 +274,13 @@ impl Disks {
             let spec = disks.cache().read(|view| {
                 let known =
                     Known::of(view, vm).filter(|known| known.owner() != disks.host && known.is_there(disks.host));
-                let is_open = points::jobs_of(view, vm).any(|(open, _)| open.id == job);
+                let is_open = snapshots::jobs_of(view, vm).any(|(open, _)| open.id == job);
                 known
                     .filter(|_| is_open)
                     .ok_or(DisksError::Unsteady)
                     .and_then(|_| spec_of(view, vm))
             })?;
-            let (place, tag) = (Place::of(&disks.context, vm, &spec).await?, points::replica_tag(job));
+            let (place, tag) = (Place::of(&disks.context, vm, &spec).await?, snapshots::replica_tag(job));
             let qemu_img = &disks.context.qemu_img;
             for disk in own_disks(&spec) {
                 match disks.replica_chain(vm, &spec, &place, disk).await? {
@@ -303,7 +303,7 @@ impl Disks {
         let (programs, mut opens) = (self.programs(), Vec::new());
         for (name, sealed_disk) in &sealed.disks {
             let SealedDisk { disk, layers, .. } = sealed_disk;
-            let since = since(name, sealed_disk).map(points::tag);
+            let since = since(name, sealed_disk).map(snapshots::tag);
             let newest = layers.iter().position(|layer| Some(tag_of(layer)) == since.as_deref());
             let path = &layers.first().ok_or(DisksError::Unsteady)?.path;
             let (placed, programs) = (sealed.place.0.with_files(&disk.location, path, layers), &programs);

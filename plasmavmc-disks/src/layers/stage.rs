@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::{points, room};
+use plasmavmc_core::{room, snapshots};
 use plasmavmc_kvm::image::layers::NEXT;
 use plasmavmc_kvm::image::{layers, size_for_people};
 use plasmavmc_kvm::layers::on_disk;
@@ -128,7 +128,7 @@ impl Disks {
         })
         .await?;
         let is_new = self.cache().read(|view| !view.vms.contains_key(&vm));
-        let (tag, mut writers) = (points::tag(job), BTreeMap::new());
+        let (tag, mut writers) = (snapshots::tag(job), BTreeMap::new());
         let disks: Vec<&Disk> = own_disks(spec).filter(|disk| is_meant(disk)).collect();
         for disk in disks {
             let volume = place.volume(disk)?;
@@ -159,7 +159,7 @@ impl Disks {
     ) -> Result<Vec<String>, DisksError> {
         let _turn = self.context.turns.take(vm).await;
         let (spec, here) = self.cache().read(|view| (spec_of(view, vm), view.host_name(self.host)));
-        let (spec, tags) = (spec?, points::tags_of(snapshot));
+        let (spec, tags) = (spec?, snapshots::tags_of(snapshot));
         let place = Place::of(&self.context, vm, &spec).await?;
         let is_part = |disk: &&Disk| {
             disk.own_volume()
@@ -172,7 +172,7 @@ impl Disks {
             let (here, name) = (here.clone(), disk.name.to_string());
             let layer = layer.ok_or(DisksError::NoLayer { here, disk: name })?.path;
             let (next, sealed) = (
-                layers::beside(&place.volume(disk)?, NEXT, &points::tag(job)),
+                layers::beside(&place.volume(disk)?, NEXT, &snapshots::tag(job)),
                 layer.clone(),
             );
             let size_bytes = on_disk(move || size_for_people(&sealed)).await?;
@@ -188,7 +188,7 @@ impl Disks {
         spec: &VmSpec,
         job: OperationId,
     ) -> Result<BTreeSet<PathBuf>, DisksError> {
-        let (pools, tag) = (self.directories(spec), points::tag(job));
+        let (pools, tag) = (self.directories(spec), snapshots::tag(job));
         let kept = pools.into_iter().map(move |pool| replaced::directory(&pool, vm, &tag));
         Ok(on_disk(move || Ok(kept.filter(|kept| kept.is_dir()).collect())).await?)
     }
@@ -199,7 +199,7 @@ impl Disks {
         let (spec, here) = self.cache().read(|view| (spec_of(view, vm), view.host_name(self.host)));
         let spec = spec?;
         Place::of(&self.context, vm, &spec).await?;
-        let (kept, tag) = (self.replaced_here(vm, &spec, undone.job).await?, points::tag(job));
+        let (kept, tag) = (self.replaced_here(vm, &spec, undone.job).await?, snapshots::tag(job));
         if kept.is_empty() {
             if let Some(host) = undone.host.filter(|host| *host != self.host) {
                 return Err(DisksError::ReplacedElsewhere(
@@ -227,7 +227,7 @@ impl Disks {
         let volumes: Vec<PathBuf> = own_disks(&spec)
             .map(|disk| place.volume(disk))
             .collect::<Result<_, _>>()?;
-        let (pools, tag) = (BTreeSet::from_iter(self.directories(&spec)), points::tag(job));
+        let (pools, tag) = (BTreeSet::from_iter(self.directories(&spec)), snapshots::tag(job));
         on_disk(move || {
             for pool in pools {
                 for (next, _) in staged_in(&pool)? {
@@ -246,7 +246,7 @@ impl Disks {
         })
         .await?;
         let is_same = |view: &ClusterView| self.replacing(view, vm) == Some(job);
-        self.change(|view| Ok(points::edit(view, vm, |points| points.replacing = None).filter(|_| is_same(view))))
+        self.change(|view| Ok(snapshots::edit(view, vm, |points| points.replacing = None).filter(|_| is_same(view))))
             .await
     }
 
@@ -297,7 +297,7 @@ pub(super) fn needed_tags(view: &ClusterView) -> BTreeSet<String> {
     let committed = view.vms.values().filter_map(|vm| vm.points.as_ref()?.value.replacing);
     open.chain(committed)
         .chain(kept_replacements(view))
-        .map(points::tag)
+        .map(snapshots::tag)
         .collect()
 }
 

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
-use plasmavmc_core::copies::Known;
-use plasmavmc_core::points;
-use plasmavmc_core::points::Tidy;
+use plasmavmc_core::replicas::Known;
+use plasmavmc_core::snapshots;
+use plasmavmc_core::snapshots::Tidy;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::argv::Layer;
 use plasmavmc_kvm::image::layers;
@@ -109,7 +109,7 @@ impl Disks {
             let vms: BTreeMap<VmId, Seen> = self.cache().read(|view| {
                 let layered = view.vms.iter().filter(|(_, vm)| vm.points.is_some());
                 layered
-                    .filter_map(|(vm, _)| Some((*vm, (self.role(view, *vm)?, points::kept_tags(view, *vm)))))
+                    .filter_map(|(vm, _)| Some((*vm, (self.role(view, *vm)?, snapshots::kept_tags(view, *vm)))))
                     .collect()
             });
             looks.retain(|vm, (seen, next)| vms.get(vm) == Some(seen) && *next > Instant::now());
@@ -133,7 +133,7 @@ impl Disks {
 
     /// Stores which snapshots of a VM this host has, and why it cannot merge their layers.
     async fn report(&self, vm: VmId, merge_problem: Option<String>) -> Result<(), DisksError> {
-        let looked_for = self.cache().read(|view| points::of(view, vm).snapshots);
+        let looked_for = self.cache().read(|view| snapshots::of(view, vm).snapshots);
         let found = if looked_for.is_empty() {
             Vec::new()
         } else {
@@ -141,7 +141,7 @@ impl Disks {
         };
         let has = |snapshot: &Snapshot| (snapshot.job, found.iter().any(|name| name == snapshot.name.as_str()));
         let has: BTreeMap<OperationId, bool> = looked_for.iter().map(has).collect();
-        let report = |view: &ClusterView| points::report(view, vm, self.host, &has, merge_problem.as_deref());
+        let report = |view: &ClusterView| snapshots::report(view, vm, self.host, &has, merge_problem.as_deref());
         match self.cache().read(report) {
             Some(_) => self.change(|view| Ok(report(view))).await,
             None => Ok(()),
@@ -160,7 +160,7 @@ impl Disks {
             Err(_) => return None,
         };
         // Jobs read layers by their names.
-        points::jobs_of(view, vm)
+        snapshots::jobs_of(view, vm)
             .all(|(_, work)| matches!(work, DiskWork::Test { .. }))
             .then_some(role)
     }
@@ -270,7 +270,7 @@ impl Tidying<'_> {
     async fn next(&self, disk: &Disk, files: &[Layer]) -> Result<Option<Tidy>, DisksError> {
         let (all, mut kept) = (
             files.to_vec(),
-            self.disks.cache().read(|view| points::kept_tags(view, self.vm)),
+            self.disks.cache().read(|view| snapshots::kept_tags(view, self.vm)),
         );
         let (layers, step, free_bytes) = on_disk(move || {
             let mut layers = Vec::new();
@@ -279,10 +279,10 @@ impl Tidying<'_> {
                 // Replaced disks have it, too.
                 kept.extend((metadata.nlink() > 1).then(|| tag.clone()));
                 let used_bytes = metadata.blocks() * 512;
-                layers.push(points::Layer { tag, used_bytes });
+                layers.push(snapshots::Layer { tag, used_bytes });
             }
             let free = all.first().map(|file| rustix::fs::statvfs(&file.path)).transpose()?;
-            let step = points::tidy(&layers, &kept);
+            let step = snapshots::tidy(&layers, &kept);
             Ok((layers, step, free.map_or(0, |free| free.f_bavail * free.f_frsize)))
         })
         .await?;
@@ -319,7 +319,7 @@ impl Tidying<'_> {
                 Some(Tidy::Merge(index)) => drop(chain.merge(&layers, index, || self.must_end()).await?),
                 // A VM that is off may start on another host at any time. A merge keeps it out with its locks.
                 Some(Tidy::Seal) if self.role != Role::Off => {
-                    let tag = points::tag(OperationId::from_uuid(Uuid::new_v4()));
+                    let tag = snapshots::tag(OperationId::from_uuid(Uuid::new_v4()));
                     seal_one(chain, &self.disks.context.qemu_img, &tag).await?;
                 }
                 Some(Tidy::Seal) | None => return Ok(true),

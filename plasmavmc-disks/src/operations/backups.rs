@@ -6,7 +6,7 @@ use plasmavmc_api::ApiError;
 use plasmavmc_api::backups::service::{SHORT_ID, edit_state};
 use plasmavmc_api::backups::{mib, refused, settings, targets};
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::{backups, points};
+use plasmavmc_core::{backups, snapshots};
 use plasmavmc_storage::backup::{Frame, NewBackup, Request as Ask, Worker};
 use plasmavmc_storage::content::{Reader, is_zero};
 use plasmavmc_types::{Backup, BackupState, LastBackup, ShortName, VmId};
@@ -23,12 +23,12 @@ pub async fn write(job: &DiskJob, vm: VmId, target: &ShortName, plan: Option<&Sh
     let repository = targets::repository(backend, target)?;
     let last = backend
         .cache
-        .read(|view| points::of(view, vm).backups.remove(target)?.last);
+        .read(|view| snapshots::of(view, vm).backups.remove(target)?.last);
     job.step("seals its disks", 0);
     // A plan may find a VM that has just been started. If it takes longer, the seal says so.
     let _ = timeout(
         STEADY_WITHIN,
-        backend.wait_for(|view| points::is_steady(view, vm).then_some(())),
+        backend.wait_for(|view| snapshots::is_steady(view, vm).then_some(())),
     )
     .await;
     let sealed = disks.seal(vm, job.id, false).await?;

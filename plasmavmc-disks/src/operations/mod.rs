@@ -17,10 +17,11 @@ use plasmavmc_api::caller::Caller;
 use plasmavmc_api::requests::Asked;
 use plasmavmc_api::vms::act::{Order, act};
 use plasmavmc_api::{ApiError, Backend};
+use plasmavmc_core::backups as plans;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::operations::interrupted;
+use plasmavmc_core::snapshots::{expire_replaced, left_off};
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::{backups as plans, points};
 use plasmavmc_storage::backup::BackupError;
 use plasmavmc_store::clock::{utc_offset_s, wall_ms};
 use plasmavmc_store::{Running, Transaction, new_operation_id};
@@ -86,7 +87,7 @@ pub async fn run(job: DiskJob, task: Task) {
     let _ = job.run(carry_out(&job, &task)).await;
 }
 
-/// Stops, starts or deletes a VM, and waits only for a stop. For `job`, see [`points::note_order`].
+/// Stops, starts or deletes a VM, and waits only for a stop. For `job`, see [`plasmavmc_core::snapshots::note_order`].
 pub async fn order(backend: &Backend, vm: VmId, kind: OperationKind, job: Option<OperationId>) -> Result<(), ApiError> {
     let waits = matches!(kind, OperationKind::Stop { .. });
     let order = Order {
@@ -113,13 +114,13 @@ pub async fn schedule(backend: Backend) {
 
     loop {
         ticks.tick().await;
-        for (vm, job) in backend.cache.read(|view| points::left_off(view, backend.host)) {
+        for (vm, job) in backend.cache.read(|view| left_off(view, backend.host)) {
             if let Err(error) = restore::start_again(backend, vm, job).await {
                 tracing::debug!(%vm, %error, "it is not started again yet");
             }
         }
         // What is not deleted in time becomes a problem in the status.
-        let expire = |view: &ClusterView| points::expire_replaced(view, backend.host, wall_ms());
+        let expire = |view: &ClusterView| expire_replaced(view, backend.host, wall_ms());
         if backend.cache.read(expire).is_some()
             && let Err(error) = backend.change(|view| Ok(expire(view))).await
         {

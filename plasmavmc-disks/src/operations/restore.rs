@@ -10,10 +10,10 @@ use plasmavmc_api::backups::{refused, settings, targets};
 use plasmavmc_api::vms::act::Order;
 use plasmavmc_api::{ApiError, Backend};
 use plasmavmc_core::code::Code;
-use plasmavmc_core::points::AtHome;
 use plasmavmc_core::restored::{Predecessor, Purpose};
+use plasmavmc_core::snapshots::AtHome;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::{points, restored};
+use plasmavmc_core::{restored, snapshots};
 use plasmavmc_storage::backup::{BackupError, Frame, Request, Worker};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::task;
@@ -133,7 +133,9 @@ pub async fn replace_disks(
             Ok::<_, ApiError>(disks.finish_replacement(vm).await?)
         };
         let replaced = replaced.await;
-        let is_noted = backend.cache.read(|view| points::of(view, vm).stopped_by == Some(id));
+        let is_noted = backend
+            .cache
+            .read(|view| snapshots::of(view, vm).stopped_by == Some(id));
         match is_noted {
             true => replaced
                 .and(start_again(backend, vm, id).await)
@@ -158,8 +160,8 @@ pub async fn start_again(backend: &Backend, vm: VmId, job: OperationId) -> Resul
         && refused.code != Code::Aborted
         && refused.reason != "VM_STOPPING"
     {
-        let is_noted = |view: &ClusterView| points::of(view, vm).stopped_by == Some(job);
-        let forget = |view: &ClusterView| points::edit(view, vm, |points| points.stopped_by = None);
+        let is_noted = |view: &ClusterView| snapshots::of(view, vm).stopped_by == Some(job);
+        let forget = |view: &ClusterView| snapshots::edit(view, vm, |points| points.stopped_by = None);
         backend
             .change(|view| Ok(forget(view).filter(|_| is_noted(view))))
             .await?;
@@ -265,7 +267,7 @@ pub async fn test(job: &DiskJob, vm: VmId, target: &ShortName) -> Result<String,
         ));
     }
     let copy = VmId::from_uuid(job.id.as_uuid());
-    let name = VmName::new(format!("backup-test-{}", &points::tag(job.id)[..SHORT_ID]))?;
+    let name = VmName::new(format!("backup-test-{}", &snapshots::tag(job.id)[..SHORT_ID]))?;
     recreate(job, (reader, &saved), NewVm::new((copy, &name), Purpose::Test), true).await?;
     job.step(format!("boots it as VM {name}, without a network"), 0);
     let outcome = |view: &ClusterView| {

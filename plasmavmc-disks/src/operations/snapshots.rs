@@ -1,7 +1,7 @@
 //! Takes a snapshot, and reverts to one.
 
 use plasmavmc_api::ApiError;
-use plasmavmc_core::points;
+use plasmavmc_core::snapshots;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_types::{ShortName, Snapshot, VmId};
 
@@ -44,17 +44,17 @@ pub async fn take(job: &DiskJob, vm: VmId, name: &ShortName, description: &str) 
 }
 
 pub async fn revert(job: &DiskJob, vm: VmId, name: &ShortName) -> Result<String, ApiError> {
-    if let Some(replaced) = job.backend().cache.read(|view| points::replaced(view, vm, name)) {
+    if let Some(replaced) = job.backend().cache.read(|view| snapshots::replaced(view, vm, name)) {
         job.disks.stage_undo(vm, job.id, &replaced).await?;
         return replace_disks(job, vm, move |_| Ok(replaced.snapshots.clone())).await;
     }
-    let (_, snapshot) = job.backend().cache.read(|view| points::find(view, vm, name))?;
+    let (_, snapshot) = job.backend().cache.read(|view| snapshots::find(view, vm, name))?;
     let newer = job.disks.stage_revert(vm, job.id, &snapshot).await?;
     // It may be deleted at any time.
     let name = name.clone();
     let up_to_it = move |view: &ClusterView| {
-        let mut snapshots = points::of(view, vm).snapshots;
-        snapshots.truncate(points::find(view, vm, &name)?.0 + 1);
+        let mut snapshots = snapshots::of(view, vm).snapshots;
+        snapshots.truncate(snapshots::find(view, vm, &name)?.0 + 1);
         Ok(snapshots)
     };
     let started = replace_disks(job, vm, up_to_it).await?;

@@ -14,9 +14,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
-use plasmavmc_core::copies::Known;
+use plasmavmc_core::replicas::Known;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::{points, room};
+use plasmavmc_core::{room, snapshots};
 use plasmavmc_kvm::argv::Placed;
 use plasmavmc_kvm::copies::ReplicaName;
 use plasmavmc_kvm::image::layers;
@@ -179,7 +179,7 @@ impl Files {
             created.map_err(StorageError::from)?;
         }
         let owner = self.parts.cache.read(|view| {
-            let known = Known::of(view, self.vm).filter(|_| !points::of(view, self.vm).snapshots.is_empty())?;
+            let known = Known::of(view, self.vm).filter(|_| !snapshots::of(view, self.vm).snapshots.is_empty())?;
             super::fill::address_of(view, known.owner()).ok().cloned()
         });
         let Some(owner) = owner else { return Ok(()) };

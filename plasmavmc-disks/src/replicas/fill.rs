@@ -12,7 +12,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use plasmavmc_core::copies::Known;
+use plasmavmc_core::replicas::Known;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::copies::{Copies, Replica, ReplicaKey, ReplicaName};
 use plasmavmc_proto::node::{ListeningRequest, OpenReplicaRequest};

@@ -1,5 +1,5 @@
 //! The task that keeps this host's copy of one VM's disks. Each step looks at the record, the files and QEMU, lets
-//! [`plasmavmc_core::copies`] decide, and carries out one action.
+//! [`plasmavmc_core::replicas`] decide, and carries out one action.
 //!
 //! Some actions wait until somebody asks for them: a start for the loop of the VMs, new files and an export for the VM's host.
 //! So a program that has died is never replaced behind the back of the QEMU that wrote to it.
@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use plasmavmc_core::copies::replica::{PoolDisk, Process, is_trusted};
-use plasmavmc_core::copies::{Known, owner, record, replica, told};
 use plasmavmc_core::migration;
+use plasmavmc_core::replicas::replica::{PoolDisk, Process, is_trusted};
+use plasmavmc_core::replicas::{Known, owner, record, replica, told};
 use plasmavmc_core::view::{ClusterView, Heard};
 use plasmavmc_kvm::copies::Copies;
 use plasmavmc_kvm::machine::Machine;

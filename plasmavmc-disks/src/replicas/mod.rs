@@ -1,5 +1,5 @@
 //! Replicated disks. For each VM of which this host has a copy, one task, its *keeper*, decides with
-//! [`plasmavmc_core::copies`] and carries out what follows.
+//! [`plasmavmc_core::replicas`] and carries out what follows.
 //!
 //! ```text
 //!   keeper   the task: the record, requests, and commits
@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use chainfire::kv::Kv;
 use parking_lot::Mutex;
-use plasmavmc_core::copies::{Known, record};
+use plasmavmc_core::replicas::{Known, record};
 use plasmavmc_core::room;
 use plasmavmc_core::room::{Pools, Room};
 use plasmavmc_core::session::Rights;

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use plasmavmc_core::copies::owner::{Action, Guest, JoinStep};
-use plasmavmc_core::copies::{Known, owner, record};
+use plasmavmc_core::replicas::owner::{Action, Guest, JoinStep};
+use plasmavmc_core::replicas::{Known, owner, record};
 use plasmavmc_kvm::copies::{Copies, CopiesError, ReplicaName};
 use plasmavmc_kvm::machine::{Machine, MachineError, MachineState, Phase, Plug};
 use plasmavmc_kvm::qmp::QmpError;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
-use plasmavmc_core::copies::replica::{PoolDisk, is_trusted};
+use plasmavmc_core::replicas::replica::{PoolDisk, is_trusted};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_store::chain::chain;
 use plasmavmc_store::{Entry, Key, Transaction};

@@ -102,7 +102,7 @@ fn of_view(view: &ClusterView, heard: &Heard) -> ClusterStatus {
     }
     warnings.extend(mixed_versions(view));
     let problems = backups::problems(view, plasmavmc_store::clock::wall_ms()).into_values();
-    let problems = problems.chain(plasmavmc_core::points::problems(view).into_values());
+    let problems = problems.chain(plasmavmc_core::snapshots::problems(view).into_values());
     warnings.extend(problems.map(|problem| problem.text));
     let vms: Vec<_> = view.vms.iter().filter(|(_, vm)| vm.record.is_some()).collect();
     let shown = vms.iter().map(|(id, _)| visible::vm(view, heard, **id).state);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use plasmavmc_core::environment::Due;
+use plasmavmc_core::environments::Due;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::apply_environment_response::State;
 use plasmavmc_store::clock::wall_ms;

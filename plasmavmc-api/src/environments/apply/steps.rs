@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use chainfire::kv::KvError;
-use plasmavmc_core::environment::failed_start;
+use plasmavmc_core::environments::failed_start;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::visible::is_off;
 use plasmavmc_core::{boot, visible};

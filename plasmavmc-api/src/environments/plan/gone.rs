@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use plasmavmc_core::environment::given_up;
+use plasmavmc_core::environments::given_up;
 use plasmavmc_core::lifecycle::refuse_protected;
 use plasmavmc_core::view::VmView;
 use plasmavmc_core::visible::is_off;

@@ -14,7 +14,7 @@ mod vms;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use plasmavmc_core::environment::Due;
+use plasmavmc_core::environments::Due;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::planned_change::Action;

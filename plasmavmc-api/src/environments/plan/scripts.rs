@@ -1,6 +1,6 @@
 //! The scripts of a plan: each runs once in a VM, and again if it changes.
 
-use plasmavmc_core::environment::{Due, due};
+use plasmavmc_core::environments::{Due, due};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::PlannedChange;
 use plasmavmc_proto::api::planned_change::Action;

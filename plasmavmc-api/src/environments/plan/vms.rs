@@ -6,7 +6,7 @@ use std::num::NonZeroU16;
 use plasmavmc_core::addresses::moved_cards;
 use plasmavmc_core::conditions::{COUNTS_LATER, NEXT_START};
 use plasmavmc_core::devices::Difference;
-use plasmavmc_core::environment::{failed_start, in_order};
+use plasmavmc_core::environments::{failed_start, in_order};
 use plasmavmc_core::exposed;
 use plasmavmc_core::lifecycle::refuse_protected;
 use plasmavmc_core::scope::Scope;

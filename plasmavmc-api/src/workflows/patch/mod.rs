@@ -6,7 +6,7 @@ use std::time::Duration;
 use plasmavmc_core::operations::patch::{Inspection, Work};
 use plasmavmc_core::operations::workflow::is_transient;
 use plasmavmc_core::operations::{interrupted, patch};
-use plasmavmc_core::points;
+use plasmavmc_core::snapshots;
 use plasmavmc_proto::api::{GuestHealth, GuestPart, guest_part};
 use plasmavmc_store::clock::{time_text, wall_ms};
 use plasmavmc_store::new_operation_id;
@@ -190,7 +190,7 @@ impl Guest<'_> {
         };
         let taken = || {
             item.backend.cache.read(|view| {
-                points::of(view, vm)
+                snapshots::of(view, vm)
                     .snapshots
                     .into_iter()
                     .find(|snapshot| snapshot.job == id)

@@ -7,7 +7,6 @@ use super::*;
 use crate::samples::{Cluster, NOW_MS, host_id, operation_id, vm_id};
 use crate::stored::{Entry, Key};
 
-mod copies;
 mod departure;
 mod disks;
 mod failover;
@@ -15,6 +14,7 @@ mod held;
 mod jobs;
 mod order;
 mod random;
+mod replicas;
 mod scale;
 
 const STOP: OperationKind = OperationKind::Stop { force: false };

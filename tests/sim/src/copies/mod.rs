@@ -10,7 +10,7 @@
 //!   life      one life from a seed, and when it has come to rest
 //!   run       many lives on all cores
 //! ```
-//! The decisions are those of [`plasmavmc_core::copies`], and the store compares what their transactions expect. One step
+//! The decisions are those of [`plasmavmc_core::replicas`], and the store compares what their transactions expect. One step
 //! is one action of one process, and a server may die between any two. No clock is needed: what takes time is late by a
 //! random number of steps.
 //!

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use plasmavmc_core::copies::accept::accept;
-use plasmavmc_core::copies::leader::{self, Facts};
-use plasmavmc_core::copies::{COLD_START_AFTER_MS, COPIES, Known};
+use plasmavmc_core::replicas::accept::accept;
+use plasmavmc_core::replicas::leader::{self, Facts};
+use plasmavmc_core::replicas::{COLD_START_AFTER_MS, COPIES, Known};
 use plasmavmc_core::stored::{Entry, Key};
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::ClusterView;

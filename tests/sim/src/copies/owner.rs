@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use plasmavmc_core::copies::owner::{self, Action, Guest, HandOver, Join, JoinStep, Replica};
-use plasmavmc_core::copies::{COLD_START_AFTER_MS, Known};
+use plasmavmc_core::replicas::owner::{self, Action, Guest, HandOver, Join, JoinStep, Replica};
+use plasmavmc_core::replicas::{COLD_START_AFTER_MS, Known};
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_types::{Copies, CopiesEpoch, CopyState, HostId, Incarnation};
 

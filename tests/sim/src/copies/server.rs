@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use plasmavmc_core::copies::Known;
-use plasmavmc_core::copies::replica::{self, Action, PoolDisk, Process};
+use plasmavmc_core::replicas::Known;
+use plasmavmc_core::replicas::replica::{self, Action, PoolDisk, Process};
 use plasmavmc_core::stored::{Entry, Key};
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::ClusterView;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use plasmavmc_core::copies::Known;
+use plasmavmc_core::replicas::Known;
 use plasmavmc_core::stored::{Entry, Key};
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::ClusterView;

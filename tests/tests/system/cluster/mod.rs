@@ -5,7 +5,7 @@ mod apply;
 mod backup_alerts;
 mod backups;
 mod bridge;
-mod copies;
+mod clones;
 mod departure;
 mod disk_full;
 mod disks;

@@ -9,8 +9,8 @@ use plasmavmc_types::{
     RepositoryWork, ShortName, Task, VmId, VmName, VmRecord,
 };
 
-use crate::points::{self, AtHome};
 use crate::problem::{BySubject, LONG_MS, Problem, SHORT_MS};
+use crate::snapshots::{self, AtHome};
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::ClusterView;
@@ -69,7 +69,7 @@ fn leftovers(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
     let leftover = |record: &VmRecord| {
         let (vm, name) = (record.id(), &record.spec().name);
         let test = view.operations.get(&OperationId::from_uuid(vm.as_uuid()));
-        let replaced = points::of(view, vm).replaced.filter(|_| !record.is_deleted());
+        let replaced = snapshots::of(view, vm).replaced.filter(|_| !record.is_deleted());
         let text =
             if is_expired(view, record, earlier_ms) && test.is_none_or(|job| job.value.updated_at_ms < earlier_ms) {
                 format!("temporary VM {name} has expired, and its host has not deleted it: delete the VM with force")
@@ -200,7 +200,7 @@ pub fn due(view: &ClusterView, host: HostId, now_ms: u64, utc_offset_s: impl Fn(
             let Some(home) = AtHome::of(view, vm).ok().filter(|home| home.host == host) else {
                 continue;
             };
-            let state = points::of(view, vm).backups.remove(&plan.target).unwrap_or_default();
+            let state = snapshots::of(view, vm).backups.remove(&plan.target).unwrap_or_default();
             let (target, plan_name) = (plan.target.clone(), Some(name.clone()));
             let since_ms = due_since_ms(plan, now_ms, plan.time_zone.as_deref().map_or(0, &utc_offset_s));
             let (work, order) = if is_backup_due(name, since_ms, &state, now_ms) {
@@ -229,7 +229,10 @@ pub fn due(view: &ClusterView, host: HostId, now_ms: u64, utc_offset_s: impl Fn(
 
 /// The first host that is in contact frees the space of deleted backups once a day, and checks each target once a week.
 fn maintenance(view: &ClusterView, host: HostId, now_ms: u64) -> Option<Task> {
-    let targets = view.backup_targets.iter().filter(|_| points::is_first_host(view, host));
+    let targets = view
+        .backup_targets
+        .iter()
+        .filter(|_| snapshots::is_first_host(view, host));
     targets
         .filter(|(name, _)| !is_in_use(view, name))
         .find_map(|(name, target)| {
@@ -312,7 +315,7 @@ pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
         plans.sort_by_key(|(_, plan)| Reverse(plan.every_s));
         for (plan_name, plan) in plans {
             let target = &plan.target;
-            let state = points::of(view, vm).backups.remove(target).unwrap_or_default();
+            let state = snapshots::of(view, vm).backups.remove(target).unwrap_or_default();
             let subject = format!("backup {vm} {target}");
             match (
                 overdue(view, record, (plan_name, plan), &state, now_ms),
@@ -451,7 +454,7 @@ pub fn coverage(view: &ClusterView, sees: impl Fn(VmId) -> bool) -> Coverage {
         .vm_records()
         .filter(|record| is_worth_saving(record) && sees(record.id()))
     {
-        let mut states = points::of(view, record.id()).backups;
+        let mut states = snapshots::of(view, record.id()).backups;
         states.retain(|target, _| view.backup_targets.contains_key(target));
         let last = states
             .values()
@@ -507,14 +510,14 @@ pub fn note_failure(view: &ClusterView, task: &Task, text: &str, is_damage: bool
             vm,
             work: DiskWork::Backup { target, .. },
             ..
-        } => points::edit(view, *vm, |points| {
+        } => snapshots::edit(view, *vm, |points| {
             points.backups.entry(target.clone()).or_default().failure = failure
         }),
         Task::Disks {
             vm,
             work: DiskWork::Test { target },
             ..
-        } => points::edit(view, *vm, |points| {
+        } => snapshots::edit(view, *vm, |points| {
             points.backups.entry(target.clone()).or_default().test_failure = failure
         }),
         Task::Repository { target, work } => Some(edit_target(view, target, Transaction::new(), |it| {

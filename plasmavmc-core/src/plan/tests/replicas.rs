@@ -6,9 +6,9 @@ use plasmavmc_types::{
 
 use super::failover::{fenced, leased};
 use super::*;
-use crate::copies::{COLD_START_AFTER_MS, record};
 use crate::ha::leasing;
 use crate::protection::{Fate, after_loss, unprotected};
+use crate::replicas::{COLD_START_AFTER_MS, record};
 
 /// VM 1 has just been started on the first of three hosts, and has no replica yet.
 fn alone() -> Cluster {

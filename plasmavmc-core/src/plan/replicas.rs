@@ -11,7 +11,7 @@ use plasmavmc_types::{HaPolicy, HostId, VmId, VmRecord};
 
 use super::place::Search;
 use super::{ControlKind, Planning, is_wanted_on};
-use crate::copies::{Known, leader};
+use crate::replicas::{Known, leader};
 use crate::stored::Entry;
 use crate::transaction::Transaction;
 use crate::view::{Stored, VmView};

@@ -20,9 +20,9 @@ use plasmavmc_types::{
 };
 
 use crate::code::Code;
-use crate::copies::{Known, record};
 use crate::lifecycle::{Rejection, refusal, refuse_deleted};
 use crate::problem::{BySubject, LONG_MS, Problem};
+use crate::replicas::{Known, record};
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, Stored, VmView};
