@@ -29,6 +29,12 @@ const CREATE: &str = "plasmavmc vm create on-$host --vcpus 1 --memory 128M --dis
 /// The count is only in the guest's memory.
 const COUNTS: &str = "(while :; do echo $((n += 1)) >/next; mv /next /count; usleep 100000; done) >/dev/null 2>&1 &";
 
+/// Begins a pull from a server that never answers.
+const OPEN_A_PULL: &str = r#"
+perl -MIO::Socket -e '$socket = IO::Socket::INET->new(Listen => 9, LocalPort => 8099); fork or sleep 600' >/dev/null 2>&1
+plasmavmc image pull stuck-$host --url http://127.0.0.1:8099/stuck.qcow2 --no-wait
+plasmavmc op list | grep "stuck-$host""#;
+
 fn with_a_drain(home: &Home, package: &Path, counts: [u64; 3]) -> Result<()> {
     let before = home.qemus(1);
     repack(home, package, "0.1.2")?;
@@ -125,11 +131,19 @@ mod slow {
         let qemus = || [0, 1, 2].map(|host| home.qemus(host));
         let (processes, mut counts) = (qemus(), counted(&home, [0; 3])?);
         for host in (0..3).filter(|_| earlier.is_some()) {
+            home.quietly(host, &format!("host={host}; {OPEN_A_PULL}"))?;
             home.quietly(
                 host,
                 &format!("cd /root; apt-get install --yes --reinstall --no-install-recommends {this}"),
             )?;
             until_protected(&home, host)?;
+            // The last host is still the old version, except in the last round.
+            for asked in [host, 2] {
+                home.quietly(
+                    asked,
+                    &until_done(&format!("plasmavmc op list --all | grep stuck-{host}.*HOST_LOST")),
+                )?;
+            }
             counts = counted(&home, counts)?;
         }
 

@@ -74,6 +74,14 @@ fn grpcurl_pulls_and_creates_clones_and_patches_with_one_call_each() {
             guest guest 'rm /broken'
             says '"updates": 1' call GuestService/PatchGuests '{"vms": ["guest", "web"], "wait": true}'
             guest guest 'test ! -s /updates'
+            says 'service sshd is ready' call VmService/PowerVms \
+                '{"vms": ["guest"], "action": "START", "checks": ["agent", "service=sshd"], "wait": true}'
+
+            others=$(plasmavmc op list --all | awk '$2 == "clone" { print $1 }')
+            token=$(plasmavmc user add bob --role operator --only owner=bob 2>&1 | grep -om1 'bob\.[[:alnum:]_-]\+')
+            refuses VM_NOT_FOUND call VmService/PowerVms '{"vms": ["guest"], "action": "STOP"}'
+            says '"0 VMs"' call GuestService/PatchGuests '{}'
+            refuses OPERATION_NOT_FOUND call OperationService/GetOperation "{\"id\": \"$others\"}"
             plasmavmc export vm twin image tiny"#;
         exported = run(&cluster, 0, &format!("GRPCURL='{grpcurl}'{steps}")).await?;
         Ok(())
