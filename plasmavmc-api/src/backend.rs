@@ -39,7 +39,7 @@ const PLANS: usize = 32;
 const REPLAYS: usize = 4;
 /// The most open consoles. Operators need them when something is wrong, so watches do not count against this limit.
 const CONSOLES: usize = 1000;
-/// The most connections to guests that other servers forward to this one. Exposed ports may have many, so these do not
+/// The most connections to the guests of this host. Exposed ports may have many, so these do not
 /// count as consoles.
 const CONNECTIONS: usize = 4000;
 
@@ -65,6 +65,7 @@ pub struct Backend {
     watches: Stock,
     consoles: Stock,
     connections: Stock,
+    outputs: Stock,
     /// The client that calls.
     pub client: Option<SocketAddr>,
     /// The VMs that the caller sees: all, unless [`Self::seen_by`] says otherwise.
@@ -105,6 +106,7 @@ impl Backend {
             watches: Stock::of(WATCHES),
             consoles: Stock::of(CONSOLES),
             connections: Stock::of(CONNECTIONS),
+            outputs: Stock::of(CONSOLES),
             client: None,
             scope: Scope::All,
         }
@@ -124,7 +126,7 @@ impl Backend {
         Self { requester, ..self }
     }
 
-    /// Wraps a message for another server, which records the caller in the operation that it begins.
+    /// Wraps a message for a host, which records the caller in the operation that it begins.
     pub fn forwarded<T>(&self, message: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);
         let requester = serde_json::to_vec(&self.requester).unwrap_or_default();
@@ -134,7 +136,7 @@ impl Backend {
         request
     }
 
-    /// The backend for a request that another server has forwarded.
+    /// The backend for a request that a server has forwarded.
     pub fn of_peer<T>(&self, request: &tonic::Request<T>) -> Self {
         let header = request.metadata().get_bin(REQUESTER_HEADER);
         self.clone()
@@ -255,7 +257,15 @@ impl Backend {
             .ok_or(ApiError::TooManyConsoles { limit })
     }
 
-    /// A permit for one connection to a guest that another server forwards, valid until it is dropped.
+    /// A permit for one program in a guest of this host. It grows with the output that the client has not read.
+    pub fn output_permit(&self) -> Result<Share, ApiError> {
+        let limit = self.outputs.most();
+        self.outputs
+            .take(self.client)
+            .ok_or(ApiError::TooManyConsoles { limit })
+    }
+
+    /// A permit for one connection to a guest of this host, valid until it is dropped.
     pub fn connection_permit(&self) -> Result<Share, ApiError> {
         let limit = self.connections.most();
         self.connections

@@ -6,6 +6,7 @@
 //!
 //! Must never: take more from one side than the other has room for.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,9 +18,8 @@ use plasmavmc_store::peers::Server;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use crate::console::{elsewhere, find_owner, no_connection, owner, sent};
+use crate::console::{Owner, find_owner, no_connection, open_stream, owner, sent};
 use crate::error::ApiError;
-use crate::shares::Share;
 use crate::{Backend, Member, console};
 
 /// The most bytes in one message.
@@ -51,7 +51,7 @@ pub async fn anywhere(
     let id = vm.to_string();
     let input = sent(ConnectRequest { id, ..first }, input);
     let call = |mut server: Server| async move { server.connect(input).await };
-    let output = elsewhere(&place, permit, owner, no_connection, call).await?;
+    let output = open_stream(&place, Some(permit), owner, no_connection, call).await?;
     Ok(backend.while_seen(vm, output))
 }
 
@@ -59,7 +59,7 @@ pub async fn anywhere(
 /// this works without a quorum. If the guest has just moved, the connection fails, and the next one finds it.
 pub async fn exposed(
     place: &Member,
-    permit: Share,
+    client: Option<SocketAddr>,
     exposed: Exposed,
     input: ReceiverStream<ConnectRequest>,
 ) -> Result<Output, ApiError> {
@@ -68,10 +68,13 @@ pub async fn exposed(
         target: Some(connect_request::Target::Port(exposed.port.get().into())),
         data: Vec::new(),
     };
-    let owner = owner(&place.backend, &first.id, no_connection)?;
+    let owner = Owner {
+        client,
+        ..owner(&place.backend, &first.id, no_connection)?
+    };
     let input = stream::iter([first]).chain(input);
     let call = |mut server: Server| async move { server.connect(input).await };
-    elsewhere(place, permit, owner, no_connection, call).await
+    open_stream(place, None, owner, no_connection, call).await
 }
 
 /// The first message, and the target that it names.

@@ -22,12 +22,11 @@ use crate::backend::Backend;
 use crate::error::ApiError;
 use crate::shares::Share;
 
-pub const QUEUE: usize = 16;
 /// How long a client may take to name its VM.
 const FIRST_WITHIN: Duration = Duration::from_secs(10);
 /// How long to wait for the current data; after that, the server uses what it has.
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(2);
-/// How long another server may take to answer. It may have to wait for a guest that is still booting.
+/// How long the host may take to answer. It may have to wait for a guest that is still booting.
 const PEER_WITHIN: Duration = Duration::from_secs(15);
 
 /// The text before the reason in [`ApiError::NoConsole`] and [`ApiError::NoConnection`].
@@ -50,7 +49,7 @@ pub async fn anywhere(
     let id = vm.to_string();
     let input = sent(ConsoleInput { id, ..first }, input);
     let call = |mut server: Server| async move { server.console(input).await };
-    let output = elsewhere(&place, permit, owner, no_console, call).await?;
+    let output = open_stream(&place, Some(permit), owner, no_console, call).await?;
     Ok(backend.while_seen(vm, output))
 }
 
@@ -74,7 +73,7 @@ pub struct Owner {
     pub vm: VmId,
     pub host: HostId,
     /// The VM as the client named it.
-    called: String,
+    pub called: String,
     /// The name of the host.
     pub name: String,
     pub client: Option<SocketAddr>,
@@ -127,9 +126,9 @@ pub async fn first_of<T>(input: &mut Streaming<T>, id: fn(&T) -> &str) -> Result
 }
 
 /// Calls the server of the VM's host. The output ends when this server stops.
-pub async fn elsewhere<T, F>(
+pub async fn open_stream<T, F>(
     place: &Member,
-    permit: Share,
+    permit: Option<Share>,
     owner: Owner,
     refuse: Refuse,
     call: impl FnOnce(Server) -> F,
@@ -145,19 +144,20 @@ where
     let output = match place.ask(owner.host, owner.client, PEER_WITHIN, call).await {
         Ok(output) => output,
         Err(status) if status.code() == tonic::Code::FailedPrecondition => {
-            // The other server's message names the VM by its id. Use the name that the client gave instead.
+            // The host's message names the VM by its id. Use the name that the client gave instead.
             let why = status.message().split_once(NOW).map(|(_, why)| why);
             return Err(refuse(&owner.called, why.unwrap_or(status.message())));
         }
+        Err(status) if !status.details().is_empty() => return Err(status.into()),
         Err(status) => return Err(unreachable(status.message().to_owned())),
     };
     Ok(passed_on(place, permit, output))
 }
 
-/// What another server answers, until this one stops.
+/// What the host answers, until this server stops.
 pub fn passed_on<T: Send + 'static>(
     place: &Member,
-    permit: Share,
+    permit: Option<Share>,
     output: Streaming<T>,
 ) -> BoxStream<'static, Result<T, Status>> {
     let state = (output, permit, place.backend.stop.clone());
@@ -176,7 +176,8 @@ pub fn sent<T: Send + 'static>(
     first: T,
     mut input: impl Stream<Item = Result<T, Status>> + Send + Unpin + 'static,
 ) -> ReceiverStream<T> {
-    let (sender, sent) = mpsc::channel(QUEUE);
+    // A message may have a megabyte, and a client many streams.
+    let (sender, sent) = mpsc::channel(1);
     task::spawn(async move {
         let mut next = Some(first);
         while let Some(message) = next {

@@ -161,11 +161,11 @@ async fn accept(place: Arc<Member>, listener: TcpListener, target: Target) {
     }
 }
 
-/// Serves one client to its end.
-async fn serve(place: Arc<Member>, permit: Share, target: Target, client: TcpStream) {
+/// Serves one client to its end. Its permit lasts until both sides have closed.
+async fn serve(place: Arc<Member>, _permit: Share, target: Target, client: TcpStream) {
     transport::tune(&client);
     let (sender, input) = mpsc::channel(QUEUE);
-    let ended = match connect::exposed(&place, permit, target, ReceiverStream::new(input)).await {
+    let ended = match connect::exposed(&place, client.peer_addr().ok(), target, ReceiverStream::new(input)).await {
         Ok(output) => copy(client, sender, output).await.map_err(|error| error.to_string()),
         Err(error) => Err(error.to_string()),
     };

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt;
 use futures::stream::BoxStream;
+use futures::{StreamExt, stream};
 use plasmavmc_core::operations::plans;
 use plasmavmc_core::operations::plans::PatchOptions;
 use plasmavmc_proto::api;
@@ -17,6 +17,7 @@ use plasmavmc_proto::api::{
 };
 use plasmavmc_store::peers::Server;
 use plasmavmc_types::{Checks, RebootPolicy};
+use tokio::sync::oneshot;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::console::{Owner, find_owner, first_of, no_connection, passed_on, sent};
@@ -30,7 +31,7 @@ pub type Output<T> = BoxStream<'static, Result<T, Status>>;
 const PEER_WITHIN: Duration = Duration::from_secs(60);
 /// The same for a repair, which may install plasmavmc-agent and take it back.
 const REPAIR_WITHIN: Duration = Duration::from_secs(280);
-/// For a whole file that is sent to another server. Both ends give up much sooner if nothing moves.
+/// For a whole file that is sent to the host. Both ends give up much sooner if nothing moves.
 const FILE_WITHIN: Duration = Duration::from_secs(4 * 3600);
 
 /// Calls the server of the VM's host, and returns its answer as it is, with its reason.
@@ -85,7 +86,7 @@ macro_rules! streamed_from_its_host {
         let owner = find_owner(&place, &backend, &request.id, no_connection).await?;
         request.id = owner.vm.to_string();
         let call = |mut server: Server| async move { server.$call(request).await };
-        let output = passed_on(&place, permit, forward(&place, &owner, PEER_WITHIN, call).await?);
+        let output = passed_on(&place, Some(permit), forward(&place, &owner, PEER_WITHIN, call).await?);
         Ok(Response::new(backend.while_seen(owner.vm, output)))
     }};
 }
@@ -141,9 +142,13 @@ impl GuestService for Api {
         let owner = find_owner(&place, &backend, &first.id, no_connection).await?;
         first.id = owner.vm.to_string();
         let input = backend.while_seen(owner.vm, input.boxed());
+        let (input, failure) = until_failure(input);
         let input = sent(first, input);
         let call = |mut server: Server| async move { server.write_guest_file(input).await };
-        Ok(Response::new(forward(&place, &owner, FILE_WITHIN, call).await?))
+        tokio::select! {
+            written = forward(&place, &owner, FILE_WITHIN, call) => Ok(Response::new(written?)),
+            Ok(status) = failure => Err(status),
+        }
     }
 }
 
@@ -174,4 +179,35 @@ async fn begin_patch(api: &Api, request: Request<api::PatchGuestsRequest>) -> An
         ))
     })
     .await
+}
+
+/// Reports the first error of a stream separately. The stream then stalls, because its end would complete a file.
+fn until_failure<T: Send + 'static>(input: Output<T>) -> (Output<T>, oneshot::Receiver<Status>) {
+    let (report, failure) = oneshot::channel();
+    let messages = stream::unfold((input, report), |(mut input, report)| async move {
+        match input.next().await? {
+            Ok(message) => Some((Ok(message), (input, report))),
+            Err(status) => {
+                // The call may have ended already.
+                let _ = report.send(status);
+                std::future::pending().await
+            }
+        }
+    });
+    (messages.boxed(), failure)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn an_upload_that_breaks_off_does_not_look_complete() {
+        let (mut input, mut failure) = until_failure(stream::iter([Ok(1), Err(Status::aborted("gone"))]).boxed());
+        assert!(matches!(input.next().now_or_never(), Some(Some(Ok(1)))));
+        assert!(input.next().now_or_never().is_none());
+        assert_eq!(failure.try_recv().unwrap().message(), "gone");
+    }
 }

@@ -27,7 +27,7 @@ use crate::{Api, Member};
 /// The pool for images whose caller names none.
 pub const USUAL_POOL: &str = "default";
 const MAX_FILE_NAME_BYTES: usize = 255;
-/// How long another server may take to begin a pull.
+/// How long a host may take to begin a pull.
 const PEER_WITHIN: Duration = Duration::from_secs(20);
 
 pub(super) async fn list(backend: &Backend, stale: bool) -> Result<ListImagesResponse, ApiError> {

@@ -15,7 +15,7 @@ use crate::backend::Backend;
 use crate::console::find_owner;
 use crate::error::ApiError;
 
-/// The other server answers from its memory.
+/// The host answers from its memory.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
 
 /// The reports of a VM, wherever it runs.

@@ -97,17 +97,7 @@ impl<'a> Item<'a> {
 
     async fn execute(&self) -> Result<String, ApiError> {
         let id = self.record.id;
-        let is_overruled = |vm| {
-            self.backend.cache.read(|view| {
-                self.running
-                    .stored(view)
-                    .is_ok_and(|it| workflow::is_stopped_by_others(view, &it.value, vm))
-            })
-        };
         match &self.record.action {
-            WorkAction::Lifecycle { vm, .. } if self.record.is_cleanup && is_overruled(*vm) => {
-                Ok("skipped: somebody else has stopped it".to_owned())
-            }
             WorkAction::Lifecycle { vm, kind, timeout_s } => {
                 self.order(id, Order::new(vm.to_string(), *kind, false, *timeout_s))
                     .await
@@ -255,8 +245,19 @@ impl<'a> Item<'a> {
     }
 
     pub async fn order(&self, id: OperationId, order: Order) -> Result<String, ApiError> {
-        self.begin_child(id, |view, heard| act::decide(&self.backend, view, heard, &order, id))
-            .await?;
+        let begun = self.begin_child(id, |view, heard| {
+            if self.record.is_cleanup
+                && workflow::is_stopped_by_others(
+                    view,
+                    &self.running.stored(view)?.value,
+                    self.backend.find_vm(view, &order.vm)?,
+                )
+            {
+                return Err(failed("OVERRULED", "somebody else has stopped the VM, so it stays off"));
+            }
+            act::decide(&self.backend, view, heard, &order, id)
+        });
+        begun.await?;
         self.await_child(id).await
     }
 

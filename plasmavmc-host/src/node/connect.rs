@@ -41,7 +41,9 @@ pub async fn here(place: &Host, permit: Share, mut input: Streaming<ConnectReque
         .backend
         .cache
         .read(|view| place.backend.find_vm(view, &first.id))?;
-    open(place, permit, vm, target, first, input).await
+    // Errors name the VM.
+    let id = place.backend.cache.read(|view| view.vm_name(vm));
+    open(place, permit, vm, target, ConnectRequest { id, ..first }, input).await
 }
 
 async fn open(
@@ -76,7 +78,7 @@ async fn open(
     }
 }
 
-/// Connects to a port of a guest on this host. `called` is the VM as the client named it.
+/// Connects to a port of a guest on this host. `called` is the name of the VM.
 async fn reach_port(place: &Host, vm: VmId, called: &str, port: u16) -> Result<TcpStream, ApiError> {
     let host = place.backend.host;
     let address = place.backend.cache.read(|view| address_of(view, host, vm));

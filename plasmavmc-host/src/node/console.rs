@@ -1,7 +1,7 @@
 //! The serial console of a VM on this host, as a stream.
 
 use futures::{FutureExt, StreamExt};
-use plasmavmc_api::console::{Output, QUEUE, no_console};
+use plasmavmc_api::console::{Output, no_console};
 use plasmavmc_api::error::ApiError;
 use plasmavmc_api::shares::Share;
 use plasmavmc_kvm::channel::Watched;
@@ -15,6 +15,7 @@ use tonic::{Status, Streaming};
 use super::Host;
 use crate::agent::{Attached, ConsoleError, Keyboard};
 
+const QUEUE: usize = 16;
 /// The most bytes in one message; the scroll-back takes several.
 const MESSAGE_BYTES: usize = 64 * 1024;
 
@@ -26,16 +27,17 @@ pub fn here(
     first: ConsoleInput,
     input: Streaming<ConsoleInput>,
 ) -> Result<Output, ApiError> {
+    let called = place.backend.cache.read(|view| view.vm_name(vm));
     let attached = place
         .consoles
         .attach(vm)
-        .map_err(|error| no_console(&first.id, &error.to_string()))?;
+        .map_err(|error| no_console(&called, &error.to_string()))?;
     let stop = place.backend.stop.clone();
     let (sender, output) = mpsc::channel(QUEUE);
     let keyboard = attached.keyboard();
     task::spawn(async move {
         let _permit = permit;
-        let (called, typed) = (first.id, first.data);
+        let typed = first.data;
         let reason = tokio::select! {
             () = sender.closed() => return,
             () = stop.cancelled() => ApiError::Stopping,

@@ -33,7 +33,7 @@ use super::console::here;
 use super::{Host, authority, connect, guests, images, telemetry, upgrade, volumes};
 use crate::agent::migration;
 
-/// The service that other servers call.
+/// The service that the API of every server calls, including this one.
 #[derive(Debug, Clone)]
 pub struct NodeService {
     place: Arc<Host>,
@@ -44,7 +44,7 @@ impl NodeService {
         Self { place }
     }
 
-    /// For what another server forwards.
+    /// For what a server forwards.
     fn permit<T>(&self, request: &Request<T>) -> Result<Share, ApiError> {
         let backend = self.place.backend.clone().called_by(request.remote_addr());
         backend.connection_permit()
@@ -60,7 +60,7 @@ impl Node for NodeService {
         request: Request<Streaming<ConsoleInput>>,
     ) -> Result<Response<Self::ConsoleStream>, Status> {
         let backend = self.place.backend.clone().called_by(request.remote_addr());
-        let permit = backend.console_permit()?;
+        let permit = backend.connection_permit()?;
         let mut input = request.into_inner();
         let first = first_of(&mut input, |first| &first.id).await?;
         // The server that asks has checked what its caller sees.
@@ -260,7 +260,12 @@ impl Node for NodeService {
         &self,
         request: Request<ExecInGuestRequest>,
     ) -> Result<Response<Self::ExecInGuestStream>, Status> {
-        let permit = self.permit(&request)?;
+        let permit = self
+            .place
+            .backend
+            .clone()
+            .called_by(request.remote_addr())
+            .output_permit()?;
         let output = guests::exec(&self.place, permit, request.into_inner()).await?;
         Ok(Response::new(output))
     }
@@ -318,7 +323,7 @@ fn disks_of(place: &Host) -> Result<&Disks, ApiError> {
     place.disks.as_ref().ok_or(ApiError::Witness)
 }
 
-/// The id that another server sends.
+/// The id that a server sends.
 fn vm_in(text: &str) -> Result<VmId, ApiError> {
     Ok(text.parse()?)
 }
