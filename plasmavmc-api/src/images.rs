@@ -269,7 +269,6 @@ impl ImageService for Api {
         let (place, role) = (self.place()?, Caller::of(&request).role);
         let backend = self.backend(&request)?;
         let mut request = request.into_inner();
-        new_name(&request.name).map_err(ApiError::from)?;
         place.backend.catch_up().await?;
         let may_replace = |view: &ClusterView| refuse_replacing(view, role, &request.name, request.replace);
         place.backend.cache.read(may_replace)?;
@@ -278,6 +277,7 @@ impl ImageService for Api {
             .cache
             .read(|view| backend.find_vm(view, &request.vm))?
             .to_string();
+        new_name(&request.name).map_err(ApiError::from)?;
         let created = create::anywhere(&place, &backend, request).await?;
         Ok(Response::new(created))
     }

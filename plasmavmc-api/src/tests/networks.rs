@@ -93,7 +93,7 @@ async fn a_network_is_there_as_long_as_a_vm_names_it() {
         delete(backend, "lan").await,
         Code::NotFound,
         "NETWORK_NOT_FOUND",
-        "plasmavmc network list",
+        "there is no network",
     );
 }
 

@@ -151,7 +151,7 @@ async fn who_is_not_there_is_told_where_to_look() {
             id: "nobody".to_owned(),
         },
     );
-    check(explained.await, Code::NotFound, "VM_NOT_FOUND", "vm list");
+    check(explained.await, Code::NotFound, "VM_NOT_FOUND", "there is no VM");
 }
 
 #[tokio::test(start_paused = true)]
