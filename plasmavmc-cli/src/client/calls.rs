@@ -1,7 +1,7 @@
 //! Maps each request to its call, and marks the requests that carry a request id.
 
-use plasmavmc_proto::api::{GetVmDefaultsRequest, VmDefaults};
 use plasmavmc_proto::api::{BalanceHostsRequest, PatchGuestsRequest, PowerVmsRequest, UpgradeClusterRequest};
+use plasmavmc_proto::api::{GetVmDefaultsRequest, VmDefaults};
 use std::time::Duration;
 
 use plasmavmc_proto::api::alert_service_client::AlertServiceClient;

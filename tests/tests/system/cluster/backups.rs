@@ -115,7 +115,7 @@ mod slow {
                 "plasmavmc backup target add nas $LAB/nas; echo base >base.raw; truncate -s 8M base.raw; plasmavmc image import base.raw
                  plasmavmc vm create web --prefer-host {} --memory 64M --vcpus 1 --agent none --copies 1 --disk image=base,size=8M
                  plasmavmc backup create web; refuses 'is online' plasmavmc backup restore web --host-is-dead
-                 plasmavmc vm update web --name shop --label team=blue
+                 plasmavmc vm update web --set name=shop --label team=blue
                  plasmavmc vm create front --memory 64M --vcpus 1 --agent none --depends-on shop --stopped",
                 cluster.name(2)
             );

@@ -162,7 +162,7 @@ mod slow {
             no_way_to_shut_down(&cluster, &client).await?;
             silence(&cluster).await?;
             let (reason, message) = refusal(&client).await?;
-            let is_helpful = message.contains("'plasmavmc guest ensure inside'");
+            let is_helpful = message.contains("Repair the guest");
             ensure!(reason == "AGENT_SILENT" && is_helpful, "{reason}: {message}");
             client.stop(&vm.id, true).await?;
             says(&cluster, &["status", "inside"], 4, "switched off").await

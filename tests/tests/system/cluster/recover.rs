@@ -1,8 +1,7 @@
 //! The majority is lost permanently, and the cluster continues with the data of one member.
 
 use anyhow::{Context, Result, ensure};
-use plasmavmc_proto::api::vm::State;
-use plasmavmc_proto::api::{Vm, host};
+use plasmavmc_proto::api::{Vm, host, vm::State};
 use plasmavmc_tests::cluster::ha::{movable, running_leased};
 use plasmavmc_tests::cluster::{Cluster, Node, until, with_cluster};
 
@@ -60,7 +59,7 @@ fn one_member_goes_on_when_the_others_are_lost_for_good() {
         switch_off(&cluster, back)?;
         refused(&cluster, left, &[], "nothing was changed")?;
         let (is_done, said) = left.recover(cluster.programs(), &[ACCEPT])?;
-        ensure!(is_done && said.contains("remove it from the cluster as dead"), "{said}");
+        ensure!(is_done && said.contains("plasmavmc cluster remove h2 --dead"), "{said}");
 
         goes_on_anew(&cluster, left, &before, &kept).await?;
         nobody_comes_back_as_he_was(&cluster, left, back, &before).await?;
@@ -155,7 +154,7 @@ mod slow {
             let from_spoilt = ["--backup", spoilt.to_str().context("a plain path")?, ACCEPT];
             refused(&cluster, left, &from_spoilt, "spoilt.backup")?;
             let (is_done, said) = left.recover(cluster.programs(), &[backup[0], backup[1], ACCEPT])?;
-            ensure!(is_done && said.contains("remove it from the cluster as dead"), "{said}");
+            ensure!(is_done && said.contains("plasmavmc cluster remove h2 --dead"), "{said}");
             goes_on_anew(&cluster, left, &before, &kept).await?;
             let gone = client.get(&later.id).await.unwrap_err();
             ensure!(gone.code() == tonic::Code::NotFound, "{gone:?}");
