@@ -239,7 +239,8 @@ async fn open(context: &Context, which: &WhichBackup) -> Result<(), Failure> {
             id: vm.id.clone(),
             ..StartVmRequest::default()
         };
-        context.client.ask(&format!("start vm {name}"), start).await?;
+        let starting = context.client.ask(&format!("start vm {name}"), start).await?;
+        progress::to_end(context, starting).await?;
     }
     context.screen.note(&format!(
         "  look around:     plasmavmc guest exec {name} -- ls /etc\n  \
