@@ -144,7 +144,7 @@ enum Command {
     /// Play clusters in virtual time; the last line is one JSON object
     #[command(
         after_help = "Examples:\n  cargo xtask sim --seeds 20000\n  cargo xtask sim --seed 7 --trace\n  \
-                            cargo xtask sim --seeds 20000 --break no-guard\n  cargo xtask sim breaks\n  cargo xtask sim plan\n  cargo xtask sim copies"
+                            cargo xtask sim --seeds 20000 --break no-guard\n  cargo xtask sim breaks\n  cargo xtask sim plan"
     )]
     Sim(Arguments),
     /// Play scenario files, or directories of them; the last line is one JSON object

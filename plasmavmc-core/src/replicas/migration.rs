@@ -6,7 +6,6 @@
 
 use plasmavmc_types::{Copies, CopiesMove, CopyState, HostId, Migration};
 
-use super::owner::HandOver;
 use super::{Known, leader, left};
 use crate::stored::Key;
 use crate::transaction::Transaction;
@@ -37,13 +36,9 @@ impl<'a> Known<'a> {
         Some(leader::move_to(self, to, attempt)?.expect(Key::Migration(self.vm), migration.revision))
     }
 
-    /// How far the move in the record is, for the owner.
-    pub fn hand_over(&self) -> Option<HandOver> {
-        let moving = self.copies.value.moving?;
-        Some(match self.migration().is_some_and(|it| move_of(&it.value) == moving) {
-            true => HandOver::Sending,
-            false => HandOver::Failed,
-        })
+    /// Whether the migration that this move belongs to is still in progress.
+    pub(super) fn is_migrating(&self, moving: CopiesMove) -> bool {
+        self.migration().is_some_and(|it| move_of(&it.value) == moving)
     }
 
     /// Whether the memory may be on its way, or has just arrived. The owner leaves its QEMU alone meanwhile.

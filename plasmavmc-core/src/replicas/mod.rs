@@ -20,6 +20,7 @@
 use plasmavmc_types::{
     BootId, Copies, CopiesEpoch, Copy, CopyState, HostId, Placement, PowerWanted, Session, VmId, VmRecord, VmSpec,
 };
+use std::collections::BTreeSet;
 
 use crate::stored::{Entry, Key, TheCluster};
 use crate::transaction::Transaction;
@@ -135,6 +136,18 @@ impl<'a> Known<'a> {
             let is_joining = copy.state == CopyState::Copying && copy.boot.is_some() && self.is_open(*at);
             *at != host && (copy.state == CopyState::In || is_joining && !copy.drop)
         })
+    }
+
+    /// The hosts that have sent a heartbeat since the record was written, and still do.
+    pub fn hosts_alive_since_change(&self, heard: &Heard) -> BTreeSet<HostId> {
+        let hosts = self.view.hosts.iter().filter(|(id, host)| {
+            let is_newer = host
+                .heartbeat
+                .as_ref()
+                .is_some_and(|last| last.revision > self.copies.revision);
+            is_newer && !heard.is_doubtful(**id, &self.view.timings())
+        });
+        hosts.map(|(id, _)| *id).collect()
     }
 
     /// For how long all hosts of the set that are away have been silent.

@@ -20,9 +20,16 @@ pub fn create(
 ) -> Option<(CopiesEpoch, Transaction)> {
     let known = view.vms.get(&vm).filter(|known| known.copies.is_none())?;
     let placement = known.placement.as_ref().filter(|at| at.value.host == me)?;
-    // Higher than every number of an earlier record, whose files may still lie somewhere.
+    // With the status, so that it cannot arrive late, beside a QEMU of the next attempt.
+    let write = Transaction::new()
+        .expect_seen(Key::VmRecord(vm), known.record.as_ref())
+        .expect_seen(Key::Status(vm), known.status.as_ref())
+        .expect_seen(Key::Migration(vm), known.migration.as_ref())
+        .expect(Key::Placement(vm), placement.revision);
+    // The files get the id before the commit. It depends only on the compared revisions, so a retry keeps the id of an
+    // earlier commit that can still arrive. It is higher than every number of an earlier record, whose files may remain.
     let floor = CopiesEpoch::FIRST.next_in(view.settings().recovery.generation)?;
-    let id = CopiesEpoch::from_raw(floor.get().checked_add(view.revision)?);
+    let id = CopiesEpoch::from_raw(floor.get().checked_add(*write.expects.values().max()?)?);
     let copies = Copies {
         epoch: id,
         live,
@@ -30,13 +37,7 @@ pub fn create(
         moving: None,
         copies: [(me, Copy::whole(id, boot, id))].into(),
     };
-    // With the status, so that it cannot arrive late, beside a QEMU of the next attempt.
-    let write = Transaction::new()
-        .expect_seen(Key::VmRecord(vm), known.record.as_ref())
-        .expect_seen(Key::Status(vm), known.status.as_ref())
-        .expect(Key::Placement(vm), placement.revision)
-        .create(Entry::Copies(vm, copies));
-    Some((id, write))
+    Some((id, write.create(Entry::Copies(vm, copies))))
 }
 
 /// Removes the record of a VM that is to have one copy, once no other host has files. The owner's QEMU must have no
@@ -75,6 +76,15 @@ pub fn before_replacement(known: &Known<'_>, write: Transaction, now_ms: u64) ->
 pub fn is_wanted(vm: &VmView) -> bool {
     let is_replicated = vm.record.as_ref().is_some_and(|it| it.value.spec().is_replicated());
     is_replicated || vm.current_migration().is_some_and(|it| it.value.copies_disks)
+}
+
+/// Whether this host runs a keeper for the VM.
+pub fn needs_keeper(vm: &VmView, host: HostId) -> bool {
+    let is_owner = vm.placement.as_ref().is_some_and(|at| at.value.host == host);
+    match &vm.copies {
+        Some(copies) => is_owner || copies.value.copies.contains_key(&host),
+        None => is_owner && is_wanted(vm),
+    }
 }
 
 /// Whether another host can have a copy of these disks.

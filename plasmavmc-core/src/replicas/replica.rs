@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use plasmavmc_types::{AttemptId, BootId, Copies, CopiesEpoch, Copy, CopyState, HostId};
+use plasmavmc_types::{BootId, Copies, CopiesEpoch, Copy, CopyState, HostId};
 
 use super::Known;
 use crate::transaction::Transaction;
@@ -35,14 +35,6 @@ pub fn is_trusted(copy: &Copy) -> bool {
     !(copy.state == CopyState::Copying && copy.full)
 }
 
-/// A QEMU of the VM on this host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Process {
-    /// It waits for the memory of a VM that moves here, in this attempt.
-    Receiving(AttemptId),
-    Other,
-}
-
 /// What a host sees.
 #[derive(Debug, Clone, Copy)]
 pub struct Facts<'a> {
@@ -50,7 +42,7 @@ pub struct Facts<'a> {
     pub me: HostId,
     pub boot: BootId,
     pub disk: PoolDisk,
-    pub qemu: Option<Process>,
+    pub has_qemu: bool,
     /// The numbers of the exports that are open.
     pub exports: &'a BTreeSet<CopiesEpoch>,
     /// The id of the copy whose files are in place.
@@ -62,7 +54,8 @@ pub struct Facts<'a> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     Commit(Box<Transaction>),
-    KillQemu,
+    /// A QEMU has the files open: one that the VM loop is about to kill, or the destination of a migration.
+    WaitForQemu,
     /// End the export with this number, and wait until nothing writes to the files any more.
     KillExport(CopiesEpoch),
     /// Rename the files that are in place, so that nothing overwrites them.
@@ -72,8 +65,6 @@ pub enum Action {
     Delete,
     /// Open the export with this number. Its name also has the id of the copy and the boot.
     Export(CopiesEpoch),
-    /// Start QEMU so that it waits for the memory of the VM.
-    Receive(AttemptId),
 }
 
 /// The next action of a host with its files; `None`: all is as it should be.
@@ -92,10 +83,8 @@ pub fn step(facts: &Facts<'_>) -> Option<Action> {
         return enter_with_this_boot(facts, mine);
     }
     let is_owner = known.owner() == facts.me && !known.is_deleted();
-    let expected = known.copies.value.moving.filter(|moving| moving.to == facts.me);
-    let expected = expected.map(|moving| Process::Receiving(moving.attempt));
-    if !is_owner && facts.qemu.is_some() && (facts.qemu != expected || known.is_deleted()) {
-        return Some(Action::KillQemu);
+    if !is_owner && facts.has_qemu {
+        return Some(Action::WaitForQemu);
     }
     let wanted = mine.filter(|mine| !is_owner && is_exported(facts, mine));
     let wanted = wanted.map(|mine| mine.export);
@@ -200,20 +189,18 @@ fn keep_as_only_copy(facts: &Facts<'_>) -> Option<Action> {
     Some(Action::Commit(Box::new(write)))
 }
 
-/// Opens the export of the copy, and receives the VM if it moves here.
+/// Opens the export of the copy.
 fn serve(facts: &Facts<'_>, mine: &Copy, number: CopiesEpoch) -> Option<Action> {
-    if !facts.exports.contains(&number) {
-        return match (facts.files == Some(mine.id), mine.state) {
-            (true, _) => Some(Action::Export(number)),
-            // The files will come back, or the pool is not mounted.
-            (false, CopyState::In) => None,
-            // The owner would copy only what the old files lacked.
-            (false, _) if !mine.full => remove(facts),
-            (false, _) if facts.files.is_some() => Some(Action::PutAside),
-            (false, _) => Some(Action::Create(mine.id)),
-        };
+    if facts.exports.contains(&number) {
+        return None;
     }
-    let moving = facts.known.copies.value.moving.filter(|moving| moving.to == facts.me)?;
-    let can_receive = mine.state == CopyState::In && facts.qemu.is_none();
-    can_receive.then_some(Action::Receive(moving.attempt))
+    match (facts.files == Some(mine.id), mine.state) {
+        (true, _) => Some(Action::Export(number)),
+        // The files will come back, or the pool is not mounted.
+        (false, CopyState::In) => None,
+        // The owner would copy only what the old files lacked.
+        (false, _) if !mine.full => remove(facts),
+        (false, _) if facts.files.is_some() => Some(Action::PutAside),
+        (false, _) => Some(Action::Create(mine.id)),
+    }
 }

@@ -76,17 +76,15 @@ fn replica(is_whole: bool, is_well: bool) -> Replica {
 
 fn qemu(guest: Guest, replicas: &[(u32, Replica)]) -> Qemu {
     Qemu {
-        incarnation: Incarnation::FIRST,
         guest,
         is_frozen: false,
-        is_leased: true,
+
         has_failed_disk: false,
         replicas: replicas
             .iter()
             .map(|(host, replica)| (host_id(*host), *replica))
             .collect(),
         join: None,
-        hand_over: None,
     }
 }
 
@@ -144,10 +142,7 @@ fn a_replica_leaves_the_record_before_qemu_and_the_guest_goes_on_last() {
     let after = with(before, |known| *known = copies);
     assert_eq!(owner_step(&after, Some(&stopped), 0), Some(Action::Detach(host_id(2))));
     let alone = qemu(Guest::Stopped, &[]);
-    assert_eq!(
-        owner_step(&after, Some(&alone), 0),
-        Some(Action::Continue { leased: false })
-    );
+    assert_eq!(owner_step(&after, Some(&alone), 0), Some(Action::Continue));
 }
 
 #[test]
@@ -164,42 +159,32 @@ fn a_reboot_of_a_replica_is_noticed_while_the_guest_is_idle() {
 fn a_copy_enters_the_set_after_it_was_written_and_flushed_under_one_boot() {
     let cluster = cluster(Some(CopyState::Copying));
     let all = [(2, replica(true, true)), (3, replica(true, true))];
-    let check = |guest, step, is_leased, expected: Option<Action>| {
+    let check = |guest, step, expected: Option<Action>| {
         let join = Some(Join {
             to: host_id(3),
             export: NUMBER,
             step,
         });
-        let replicas = if matches!(step, JoinStep::Written { .. }) {
+        let replicas = if matches!(step, JoinStep::Written | JoinStep::Flushed) {
             &all[..]
         } else {
             &all[..1]
         };
         let seen = Qemu {
             join,
-            is_leased,
+
             ..qemu(guest, replicas)
         };
         assert_eq!(owner_step(&cluster, Some(&seen), 0), expected, "{guest:?} {step:?}");
     };
-    let written = |flushed| JoinStep::Written { flushed };
-    let (boot, other) = (boot_of(&cluster, 3), boot_of(&cluster, 2));
-    check(Guest::Running, JoinStep::Copying, true, None);
-    check(Guest::Running, JoinStep::Nearly, true, Some(Action::Finish(host_id(3))));
-    check(Guest::Stopped, JoinStep::Last, true, None);
-    check(
-        Guest::Stopped,
-        written(None),
-        true,
-        Some(Action::Continue { leased: true }),
-    );
-    check(Guest::Running, written(None), true, Some(Action::Flush(host_id(3))));
-    check(Guest::Running, written(other), true, Some(Action::Detach(host_id(3))));
-    check(Guest::Running, written(boot), false, Some(Action::Lease));
+    check(Guest::Running, JoinStep::Copying, None);
+    check(Guest::Running, JoinStep::Nearly, Some(Action::Finish(host_id(3))));
+    check(Guest::Stopped, JoinStep::Written, Some(Action::Continue));
+    check(Guest::Running, JoinStep::Written, Some(Action::Flush(host_id(3))));
     let join = Some(Join {
         to: host_id(3),
         export: NUMBER,
-        step: written(boot),
+        step: JoinStep::Flushed,
     });
     let done = Qemu {
         join,
@@ -251,7 +236,7 @@ fn after_a_reboot_a_copy_starts_only_if_no_better_one_comes_back() {
     assert!(!starts(&away, COLD_START_AFTER_MS - 1) && starts(&away, COLD_START_AFTER_MS));
     assert!(starts(&rebooted.booted(2), 0));
     let started = with(away, |copies| copies.live = false);
-    let new = qemu(Guest::New, &[]);
+    let new = qemu(Guest::Running, &[]);
     assert_eq!(owner_step(&started, Some(&new), 0), Some(Action::Kill));
     let Some(Action::Commit(write)) = owner_step(&started, Some(&new), COLD_START_AFTER_MS) else {
         panic!("no commit")
@@ -263,10 +248,10 @@ fn after_a_reboot_a_copy_starts_only_if_no_better_one_comes_back() {
 #[test]
 fn after_a_clean_end_the_others_are_attached_without_copying() {
     let stopped = with(cluster(None), |copies| (copies.live, copies.clean) = (false, true));
-    let new = qemu(Guest::New, &[]);
+    let new = qemu(Guest::Running, &[]);
     assert_eq!(owner_step(&stopped, Some(&new), 0), Some(Action::Attach(host_id(2))));
     for (is_well, expected) in [(true, CopyState::In), (false, CopyState::Out)] {
-        let tried = qemu(Guest::New, &[(2, replica(true, is_well))]);
+        let tried = qemu(Guest::Running, &[(2, replica(true, is_well))]);
         let (copies, _) = commit_of(&stopped, owner_step(&stopped, Some(&tried), 0));
         assert_eq!((state(&copies, 2), copies.live, copies.clean), (expected, true, false));
         assert!(!copies.copies[&host_id(2)].full);
@@ -285,7 +270,7 @@ fn replica_step(
         me: host_id(3),
         boot: boot_of(cluster, 3).unwrap(),
         disk,
-        qemu: None,
+        has_qemu: false,
         exports: &exports.iter().copied().map(CopiesEpoch::from_raw).collect(),
         files: files.map(CopiesEpoch::from_raw),
         heard: &heard.iter().copied().map(host_id).collect(),
@@ -533,4 +518,17 @@ fn an_event_says_when_a_single_host_has_all_data() {
     assert_eq!(text(&both, &one).as_deref(), Some(alone));
     assert_eq!(text(&one, &both).as_deref(), Some("all data of VM vm1 is on h1 and h2"));
     assert_eq!(text(&one, &one), None);
+}
+
+#[test]
+fn a_retry_of_the_first_commit_keeps_the_replica_id() {
+    let mut cluster = Cluster::of_hosts(2)
+        .with_vm_of(1, |fields| fields.copies = 2)
+        .placed(1, 1);
+    let boot = boot_of(&cluster, 1).unwrap();
+    let (first_id, late_commit) = record::create(&cluster.view, vm_id(1), host_id(1), boot, false).unwrap();
+    cluster.view.revision += 10;
+    let (id_on_disk, _) = record::create(&cluster.view, vm_id(1), host_id(1), boot, false).unwrap();
+    assert!(late_commit.holds_in(&cluster.view));
+    assert_eq!(first_id, id_on_disk);
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plasmavmc_core::migration;
-use plasmavmc_core::replicas::replica::{PoolDisk, Process, is_trusted};
+use plasmavmc_core::replicas::replica::{PoolDisk, is_trusted};
 use plasmavmc_core::replicas::{Known, owner, record, replica, told};
 use plasmavmc_core::view::{ClusterView, Heard};
 use plasmavmc_kvm::copies::Copies;
@@ -202,13 +202,13 @@ impl Keeper {
         };
         let found = self.look(&known, machine.is_some()).await?;
         let exports = self.exports().await?;
-        let heard_since = heard_since(&known, &heard);
+        let heard_since = known.hosts_alive_since_change(&heard);
         let facts = replica::Facts {
             known: &known,
             me: self.parts.host,
             boot,
             disk: found.disk,
-            qemu: machine.as_ref().map(|_| Process::Other),
+            has_qemu: machine.is_some(),
             exports: &exports,
             files: found.copy,
             heard: &heard_since,
@@ -347,8 +347,7 @@ impl Keeper {
             },
             (Action::Delete, Some(files)) => files.delete().await?,
             (Action::Export(number), Some(files)) => return self.export(known, number, &files).await,
-            // The loop of the VMs kills a QEMU that has lost its VM. No VM moves while it runs.
-            (Action::KillQemu | Action::Receive(_), _) | (_, None) => return Ok(false),
+            (Action::WaitForQemu, _) | (_, None) => return Ok(false),
         }
         Ok(true)
     }
@@ -516,16 +515,4 @@ impl Keeper {
 fn is_claimed(view: &ClusterView, machine: &Machine) -> bool {
     let status = view.vms.get(&machine.key().vm).and_then(|vm| vm.current_status());
     status.is_some_and(|status| status.value.attempt == machine.key().attempt)
-}
-
-/// The hosts that have sent a heartbeat since the record was written, and still do.
-fn heard_since(known: &Known<'_>, heard: &Heard) -> BTreeSet<HostId> {
-    let hosts = known.view.hosts.iter().filter(|(id, host)| {
-        let is_newer = host
-            .heartbeat
-            .as_ref()
-            .is_some_and(|last| last.revision > known.copies.revision);
-        is_newer && !heard.is_doubtful(**id, &known.view.timings())
-    });
-    hosts.map(|(id, _)| *id).collect()
 }

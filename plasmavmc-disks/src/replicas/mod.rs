@@ -256,15 +256,9 @@ impl Keepers {
     }
 
     fn is_needed(&self, view: &ClusterView, vm: VmId) -> bool {
-        let Some(known) = view.vms.get(&vm) else { return false };
-        let is_owner = known
-            .placement
-            .as_ref()
-            .is_some_and(|at| at.value.host == self.parts.host);
-        match &known.copies {
-            Some(copies) => is_owner || copies.value.copies.contains_key(&self.parts.host),
-            None => is_owner && record::is_wanted(known),
-        }
+        view.vms
+            .get(&vm)
+            .is_some_and(|vm| record::needs_keeper(vm, self.parts.host))
     }
 
     /// Something about this VM has changed. Starts, wakes or ends its keeper.

@@ -295,16 +295,12 @@ impl Running {
         };
         let has_lease = self.parts.rights.borrow().lease_left_ms(boottime_ms()) > 0;
         owner::Qemu {
-            incarnation: known.placement.value.incarnation,
             guest,
             // A thaw may have to wait for a replica, so the keeper does not wait for the thaw.
             is_frozen: state.frozen && !has_lease,
-            // The loop of the VMs leases it, and the controller moves it only once that is stored.
-            is_leased: true,
             has_failed_disk: has_failed_disk && known.spec().is_some_and(|spec| spec.ha != HaPolicy::Off),
             replicas: self.members.iter().map(replica).collect(),
             join: self.joining.as_ref().map(|joining| joining.join),
-            hand_over: known.hand_over(),
         }
     }
 
@@ -315,11 +311,7 @@ impl Running {
             copy.is_some_and(|copy| copy.state != CopyState::In)
         });
         let Some(joining) = &mut self.joining else { return };
-        let to = joining.join.to;
-        let copy = known
-            .copy(to)
-            .filter(|copy| !copy.drop && copy.boot == known.boot(to) && known.is_open(to));
-        if !copy.is_some_and(|copy| copy.state == CopyState::Copying && copy.export == joining.join.export) {
+        if !joining.join.is_current(known) {
             return self.end_join(None);
         }
         match (joining.join.step, joining.filled.get().cloned()) {
@@ -424,8 +416,8 @@ impl Running {
             Action::Attach(host) => self.attach(known, host).await,
             Action::Detach(_) => self.detach(known).await,
             Action::Finish(host) => self.finish(host).await,
-            Action::Flush(host) => self.flush_joined(known, host).await,
-            Action::Continue { .. } => self.go_on(known).await,
+            Action::Flush(_) => self.flush_joined().await,
+            Action::Continue => self.go_on(known).await,
             _ => Err(KeeperError::Peer(format!("this version cannot carry out {action:?}"))),
         };
         done.map_err(|error| self.torn(error))
@@ -485,15 +477,13 @@ impl Running {
         // It is watched from now on, so that the paused guest does not wait for it if it falls silent.
         self.add_member(host, name.clone());
         self.copies.join(&name, &staying).await?;
-        self.set_step(JoinStep::Written { flushed: None });
+        self.set_step(JoinStep::Written);
         Ok(())
     }
 
-    async fn flush_joined(&mut self, known: &Known<'_>, host: HostId) -> Result<(), KeeperError> {
+    async fn flush_joined(&mut self) -> Result<(), KeeperError> {
         self.copies.flush(&self.names()).await?;
-        // The connection ends with the boot that it was made to.
-        let flushed = known.copy(host).and_then(|copy| copy.boot);
-        self.set_step(JoinStep::Written { flushed });
+        self.set_step(JoinStep::Flushed);
         Ok(())
     }
 

@@ -30,8 +30,6 @@ macro_rules! breaks {
     };
 }
 
-pub(crate) use breaks;
-
 breaks! {
     NoGuard = "no-guard", "nothing stops QEMU at the deadline";
     DeadlineFromAnswer = "deadline-from-answer", "the deadline is counted from the answer of a heartbeat";
@@ -75,6 +73,40 @@ breaks! {
     CommitWithoutRecord = "commit-without-record", "the commit of a migration does not compare its record";
     MigrationKeepsIncarnation = "migration-keeps-incarnation", "a migration does not raise the incarnation";
     SetBackVotes = "set-back-votes", "a member whose disk was set back to an older copy votes as if nothing had happened";
+    // From here on, the rules of replicated disks.
+    NoProbes = "no-probes", "the keeper neither probes nor flushes its replicas regularly";
+    StartKeepsSet = "start-keeps-set", "a start leaves replicas in the set that QEMU does not write to";
+    NotCountedUp = "not-counted-up", "after a commit without an answer, or a restart, the owner goes on at once";
+    NoBoot = "no-boot", "being in the set is not bound to the boot of the host";
+    ErrorDropsReplica = "error-drops-replica", "an error of the own disk counts as one of the replica";
+    UncleanAttach = "unclean-attach", "after an unclean end the other replica is attached without a comparison";
+    OldExport = "old-export", "an export is opened while an older one of the same files is open";
+    StartOpenExport = "start-open-export", "the new owner starts while its own export is open";
+    SpareIgnored = "spare-ignored", "after an accepted loss the better replica is overwritten when it returns";
+    NoCounter = "no-counter", "a restored or replaced disk is not noticed";
+    GateOpen = "gate-open", "another part of the server lets the guest go on in the middle of a join";
+    NoSession = "no-session", "commits of a host do not compare its session";
+    NoCompare = "no-compare", "commits of a host do not compare the record";
+    NoFlush = "no-flush", "a replica enters the set without a flush";
+    FlushAnyBoot = "flush-any-boot", "a flush counts although the replica has rebooted since the copying";
+    NotedAnyBoot = "noted-any-boot", "a copying that a reboot of the replica interrupted goes on from the notes";
+    NotedAnyQemu = "noted-any-qemu", "a new QEMU relies on notes that it does not have";
+    MixtureUntold = "mixture-untold", "a replica that is being written counts as old but whole";
+    QemuFirstOut = "qemu-first-out", "a replica leaves QEMU first, then the record";
+    RecordFirstIn = "record-first-in", "a replica enters the record first, then QEMU";
+    AnyCopy = "any-copy", "any replica takes over";
+    Reconnect = "reconnect", "QEMU connects again to an export that was opened anew";
+    QuitWithoutFlush = "quit-without-flush", "a clean end is recorded without a flush of the replicas";
+    DropEarly = "drop-early", "a surplus replica is deleted before two others have everything";
+    DropUnchecked = "drop-unchecked", "who deletes a surplus replica does not look at the others again";
+    MoveEarly = "move-early", "the destination of a move goes on before the commit";
+    MoveEmpty = "move-empty", "the destination of a move does not ask whether it has the memory";
+    MoveWithoutFlush = "move-without-flush", "a VM is handed over without a flush of the replicas that stay behind";
+    LateLease = "late-lease", "a VM with a replica fails over before its guard enforces the lease";
+    IdleReplica = "idle-replica", "a reboot of a replica is noticed only when a write fails";
+    NoIncarnation = "no-incarnation", "a change of the owner keeps the incarnation";
+    ColdStartEarly = "cold-start-early", "a replica that lost its cache starts although a better one is there";
+    OneDisk = "one-disk", "a replica counts as attached when one of its disks is";
 }
 
 impl Break {
@@ -86,8 +118,21 @@ impl Break {
             Break::ThawWithoutRead | Break::ThawReadBeforeReopen => &[Break::SessionNotMatched],
             Break::GuardHeldUp => &[Break::NoQmpStop],
             Break::MissingRecordAsProof => &[Break::NoBarrierAtStart],
+            Break::IdleReplica | Break::Reconnect => &[Break::NoProbes],
+            Break::MoveEarly => &[Break::DestinationGoesOnEarly],
+            Break::NoIncarnation => &[Break::IncarnationNotRaised],
+            Break::LateLease => &[Break::LeasedBeforeHeld],
             _ => &[],
         }
+    }
+
+    /// Whether the break is a fault that the design does not tolerate, not a disabled rule.
+    pub fn is_fault(self) -> bool {
+        self == Break::GuardHeldUp
+    }
+
+    pub fn is_of_replicas(self) -> bool {
+        self >= Break::NoProbes
     }
 
     pub const fn is_of_migrations(self) -> bool {
@@ -97,6 +142,10 @@ impl Break {
                 | Break::DestinationGoesOnEarly
                 | Break::CommitWithoutRecord
                 | Break::MigrationKeepsIncarnation
+                | Break::MoveEarly
+                | Break::MoveEmpty
+                | Break::MoveWithoutFlush
+                | Break::DropUnchecked
         )
     }
 
@@ -110,6 +159,7 @@ impl Break {
                 | Break::NoQmpStop
                 | Break::SessionNotMatched
                 | Break::NoSessionRevision
+                | Break::NoProbes
         )
     }
 }

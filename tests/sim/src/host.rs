@@ -7,6 +7,7 @@
 //! ```
 //! Must never happen: a QEMU that reports a false state.
 
+use crate::replicas::{Keeper, StartApproval, Storage};
 use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_core::reconcile::{Doing, Holding, LaunchFailure, Local, Observed, Outcome, Sending};
@@ -186,6 +187,7 @@ pub struct Entry {
     pub left_alone: bool,
     pub doing: Option<(Doing, u64)>,
     pub work: Option<Work>,
+    pub approval: StartApproval,
     pub holding: Option<(Holding, u64)>,
     pub thawing: Option<(Incarnation, Epoch, AttemptId)>,
     pub writing: Option<u64>,
@@ -217,6 +219,7 @@ impl Entry {
             left_alone: false,
             doing: None,
             work: None,
+            approval: StartApproval::Granted,
             holding: None,
             thawing: None,
             writing: None,
@@ -267,6 +270,7 @@ pub struct Server {
     pub leads: Option<(u64, u64)>,
     pub contact: Contact,
     pub entries: BTreeMap<VmId, Entry>,
+    pub keepers: BTreeMap<VmId, Keeper>,
     pub looks_at: Option<u64>,
     /// The current round of the controller, and the number of missing answers.
     pub round: u64,
@@ -307,6 +311,7 @@ pub struct Site {
     /// Since when the host is suspended, by its clock.
     pub suspended_ms: Option<u64>,
     pub qemus: BTreeMap<VmId, Qemu>,
+    pub storage: Storage,
     /// The last index that the member has applied and stored on its disk.
     pub applied: usize,
     /// The last index of the log on its disk, and the one at the time when the disk was copied.

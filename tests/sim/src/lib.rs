@@ -10,9 +10,10 @@
 //!   breaks      rules disabled one at a time, to prove that the checker can fail
 //!   run         many seeds on all cores
 //!   scenario    one simulation in a file, with its expected log
-//!   copies      replicated disks: a world of its own, in random steps instead of virtual time
+//!   replicas    local and replicated disks: files, guest I/O, the keepers
 //! ```
-//! The decisions come from [`plasmavmc_core::plan`], [`plasmavmc_core::reconcile`], the compares of
+//! The decisions come from [`plasmavmc_core::plan`], [`plasmavmc_core::reconcile`],
+//! [`plasmavmc_core::replicas`], the compares of
 //! [`plasmavmc_core::transaction::Transaction`] and the deadman rule. Everything else models what the daemon does with
 //! them, and is worse than reality wherever possible: late, lost, reordered.
 //!
@@ -23,10 +24,10 @@
 
 pub mod agent;
 pub mod breaks;
-pub mod copies;
 pub mod host;
 pub mod ids;
 pub mod log;
+pub mod replicas;
 pub mod rng;
 pub mod run;
 pub mod scale;

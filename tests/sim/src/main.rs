@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use plasmavmc_sim::breaks::Break;
-use plasmavmc_sim::{copies, run, scale, scenario};
+use plasmavmc_sim::{run, scale, scenario};
 
 #[derive(Parser)]
 #[command(about = "Plays PlasmaVMC clusters in virtual time and checks what must never happen")]
@@ -43,20 +43,6 @@ enum Command {
         /// The maximum number of seeds for each rule
         #[arg(long, default_value_t = 20_000)]
         seeds: u64,
-    },
-    /// Play random lives of replicated disks; the last line is one JSON object
-    Copies {
-        #[arg(long, default_value_t = 1000)]
-        lives: u64,
-        /// The first life
-        #[arg(long, default_value_t = 1)]
-        first: u64,
-        /// Disable a rule, or each in turn with `all`, and see whether data is lost
-        #[arg(long = "break", value_name = "NAME")]
-        breaks: Option<String>,
-        /// Play only the first life, and print every step
-        #[arg(long)]
-        trace: bool,
     },
     /// Measure how long the controller takes to plan when a twentieth of all hosts fails at once, by cluster size
     Plan {
@@ -102,12 +88,6 @@ fn main() -> ExitCode {
             }
         }
         Command::Breaks { seeds } => run::all_breaks(seeds),
-        Command::Copies {
-            lives,
-            first,
-            breaks,
-            trace,
-        } => copies::run(first, lives, breaks.as_deref(), trace),
         Command::Plan { hosts } => scale::print(hosts),
         Command::Scenario { paths, log, write } => scenario::play_all(&paths, log, write),
     };

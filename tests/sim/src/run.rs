@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use serde::Serialize;
 
-use crate::breaks::Break;
+use crate::breaks::{Break, Breaks};
 use crate::log::Level;
 use crate::world::check::Violation;
 use crate::world::{Counts, World};
@@ -31,12 +31,21 @@ pub struct Lived {
 
 /// Simulates one seed to its end.
 pub fn live(seed: u64, broken: Option<Break>, keeps: Option<Level>) -> (Lived, World) {
-    let (setup, events) = setup_of(seed, broken);
+    simulate(seed, broken, broken.map(Breaks::of).unwrap_or_default(), keeps)
+}
+
+/// The faults are those that suit `broken`, but only the rules in `disabled` are disabled.
+fn simulate(seed: u64, broken: Option<Break>, disabled: Breaks, keeps: Option<Level>) -> (Lived, World) {
+    let (mut setup, events) = setup_of(seed, broken);
+    setup.breaks = disabled;
     let (heal_at_ms, rest_within_ms) = (setup.heal_at_ms, setup.rest_within_ms);
     let mut world = World::new(setup, keeps);
     let all_are_well = random::all_are_well(broken, seed);
     for (at_ms, what) in events {
         world.at(at_ms, crate::world::Event::Outside(what));
+    }
+    if Profile::of(seed, broken) == Profile::SingleFailure {
+        world.check_survival(heal_at_ms - 5000, heal_at_ms);
     }
     world.run_until(heal_at_ms);
     let mut rested_after_ms = 0;
@@ -57,6 +66,7 @@ pub fn live(seed: u64, broken: Option<Break>, keeps: Option<Level>) -> (Lived, W
         let fences = world.counts.fences;
         world.violated("false fence", format!("{fences} hosts were fenced that were well"));
     }
+    world.counts.replicated_seeds = u64::from(world.counts.resyncs > 0);
     let lived = Lived {
         seed,
         violations: world.check.violations.clone(),
@@ -81,12 +91,8 @@ pub fn one(seed: u64, broken: Option<Break>, trace: bool) -> bool {
             violation.text
         );
     }
-    let summary = Summary {
-        seeds: 1,
-        violations: lived.violations.len() as u64,
-        max_rest_ms: lived.rested_after_ms,
-        ..Summary::of(lived.counts)
-    };
+    let mut summary = Summary::default();
+    summary.add(&lived);
     print_json(&summary);
     lived.violations.is_empty() != broken.is_some()
 }
@@ -95,49 +101,18 @@ pub fn one(seed: u64, broken: Option<Break>, trace: bool) -> bool {
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Summary {
     seeds: u64,
-    steps: u64,
     violations: u64,
     seeds_per_s: f64,
-    pub fences: u64,
-    pub failovers: u64,
-    false_fences: u64,
-    freezes: u64,
-    pub thaws: u64,
-    starts: u64,
-    pub migrations: u64,
-    elections: u64,
+    #[serde(flatten)]
+    pub counts: Counts,
     max_rest_ms: u64,
 }
 
 impl Summary {
-    fn of(counts: Counts) -> Self {
-        Self {
-            steps: counts.steps,
-            fences: counts.fences,
-            failovers: counts.failovers,
-            false_fences: counts.false_fences,
-            freezes: counts.freezes,
-            thaws: counts.thaws,
-            starts: counts.starts,
-            migrations: counts.migrations,
-            elections: counts.elections,
-            ..Self::default()
-        }
-    }
-
     fn add(&mut self, lived: &Lived) {
-        let one = Self::of(lived.counts);
         self.seeds += 1;
-        self.steps += one.steps;
         self.violations += lived.violations.len() as u64;
-        self.fences += one.fences;
-        self.failovers += one.failovers;
-        self.false_fences += one.false_fences;
-        self.freezes += one.freezes;
-        self.thaws += one.thaws;
-        self.starts += one.starts;
-        self.migrations += one.migrations;
-        self.elections += one.elections;
+        self.counts += lived.counts;
         self.max_rest_ms = self.max_rest_ms.max(lived.rested_after_ms);
     }
 }
@@ -186,7 +161,18 @@ fn work(shared: &Shared, end: u64, broken: Option<Break>, began: Instant) {
         if seed >= end || shared.stop.load(Ordering::Relaxed) {
             return;
         }
-        let (lived, _) = live(seed, broken, None);
+        let (mut lived, _) = live(seed, broken, None);
+        // A violation is due to the break only if the same faults cause none without it.
+        if broken.is_some_and(|broken| !broken.is_fault())
+            && !lived.violations.is_empty()
+            && let Some(violation) = simulate(seed, broken, Breaks::default(), None).0.violations.first()
+        {
+            eprintln!(
+                "seed {seed} fails without the break too: {}: {}",
+                violation.rule, violation.text
+            );
+            lived.violations.clear();
+        }
         let Ok(mut sum) = shared.sum.lock() else { return };
         sum.0.add(&lived);
         if !lived.violations.is_empty() {
@@ -231,7 +217,7 @@ pub fn catch(from: u64, seeds: u64, broken: Break) -> Caught {
         seed: first.map(|(seed, _)| *seed),
         seeds: sum.seeds,
         with: broken.with().iter().map(|it| it.word()).collect(),
-        false_fences: sum.false_fences,
+        false_fences: sum.counts.false_fences,
         rule: first.and_then(|(_, violations)| Some(violations.first()?.rule)),
     }
 }

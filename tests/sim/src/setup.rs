@@ -51,6 +51,7 @@ pub enum Disks {
     None,
     Shared,
     Local,
+    Replicated,
 }
 
 #[derive(Debug, Clone)]
@@ -96,7 +97,7 @@ impl VmSetup {
         let pool = match self.disks {
             Disks::None => None,
             Disks::Shared => Some("shared"),
-            Disks::Local => Some("local"),
+            Disks::Local | Disks::Replicated => Some("local"),
         };
         if let Some(pool) = pool {
             let pool = PoolName::new(pool).ok()?;
@@ -106,6 +107,7 @@ impl VmSetup {
                 .disks
                 .push(Disk::new(ShortName::new("root").ok()?, location, 1024));
         }
+        fields.copies = if self.disks == Disks::Replicated { 2 } else { 1 };
         fields.ha = self.ha;
         fields.priority = self.priority;
         fields.restart = self.restart;
@@ -236,6 +238,12 @@ pub struct Setup {
     /// When all faults are repaired, and how long the simulation continues after that.
     pub heal_at_ms: u64,
     pub rest_within_ms: u64,
+    /// The percentage of keeper steps that a fault follows immediately.
+    pub interrupt_percent: u64,
+    /// Guests issue no I/O after this time.
+    pub guests_idle_from_ms: u64,
+    /// Guards may hang past the lease. A VM can then run twice, and only its replicas protect the data.
+    pub guards_hang: bool,
 }
 
 impl HostSetup {

@@ -21,6 +21,7 @@ pub const HAND_OVER: &str = "live migration";
 pub enum By {
     Controller(usize),
     Agent(usize),
+    Keeper(usize),
     Contact(usize),
     Client,
 }
@@ -121,6 +122,10 @@ pub struct Sent {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reply {
     Nobody,
+    Keeper {
+        vm: plasmavmc_types::VmId,
+        number: u64,
+    },
     Heartbeat {
         life: u64,
         sent: Sent,

@@ -8,12 +8,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use plasmavmc_types::{AttemptId, BootId, Copies, CopiesEpoch, CopiesMove, Copy, CopyState, HostId, Incarnation};
+use plasmavmc_types::{BootId, Copies, CopiesEpoch, Copy, CopyState, HostId};
 
 use super::{Known, left};
 use crate::transaction::Transaction;
 
-mod moving;
 mod set;
 mod start;
 
@@ -40,34 +39,24 @@ pub struct Facts<'a> {
 /// The QEMU of the VM on this host, and what this run of the server does with it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Qemu {
-    pub incarnation: Incarnation,
     pub guest: Guest,
     /// The guard has frozen it. It thaws it once the host has a lease and has read that the VM was not moved.
     pub is_frozen: bool,
-    /// Whether the guard freezes it when the lease ends.
-    pub is_leased: bool,
     /// QEMU has paused the guest because this host's own disk returned an error.
     pub has_failed_disk: bool,
     /// The replicas that are part of the disks in QEMU.
     pub replicas: BTreeMap<HostId, Replica>,
     pub join: Option<Join>,
-    pub hand_over: Option<HandOver>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Guest {
-    /// It has not executed since QEMU was started.
-    New,
+    /// It runs, or it is not for the keeper to resume.
     Running,
     /// QEMU has paused it because of an error, or this server has.
     Stopped,
     /// It has powered off, and QEMU still has the disks open.
     Off,
-    /// QEMU waits for its memory, or has it.
-    Arriving {
-        attempt: AttemptId,
-        has_memory: bool,
-    },
 }
 
 /// A replica in QEMU.
@@ -92,25 +81,23 @@ pub enum JoinStep {
     Copying,
     /// So little is left that the guest can be paused for it.
     Nearly,
-    /// The guest is paused, the rest is copied, and all disks get the replica.
-    Last,
-    /// QEMU writes to the replica. `flushed`: the boot under which its host has flushed all files since then.
-    Written {
-        flushed: Option<BootId>,
-    },
-    Failed,
+    /// QEMU writes to the replica.
+    Written,
+    /// The replica was flushed since. The connection ends with the boot of its host, so this is still the same boot.
+    Flushed,
 }
 
-/// How far the move of the running VM is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HandOver {
-    /// QEMU at the destination waits for the memory.
-    Ready,
-    /// The guest is paused, and its memory is sent.
-    Sending,
-    /// The destination has the memory, and all copies were flushed.
-    Sent,
-    Failed,
+impl Join {
+    /// Whether the record still asks for this sync.
+    pub fn is_current(&self, known: &Known<'_>) -> bool {
+        known.is_open(self.to)
+            && known.copy(self.to).is_some_and(|copy| {
+                copy.state == CopyState::Copying
+                    && copy.export == self.export
+                    && !copy.drop
+                    && copy.boot == known.boot(self.to)
+            })
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -136,23 +123,10 @@ pub enum Action {
     Finish(HostId),
     /// Let the host of a replica flush its files.
     Flush(HostId),
-    /// Let the guard freeze the VM when the lease ends.
-    Lease,
-    /// Let the guest execute, and retry what has failed. Alone in its set, the VM needs no lease: nobody can take over.
-    Continue {
-        leased: bool,
-    },
+    /// Let the guest execute, and retry what has failed.
+    Continue,
     /// Flush all copies, and end QEMU. If a flush fails, QEMU stays.
     Quit,
-    /// Pause the guest, flush all copies, and send its memory.
-    HandOver {
-        to: HostId,
-        attempt: AttemptId,
-    },
-    /// Give up the move: the guest can go on here.
-    KeepHere,
-    /// The memory has arrived and the VM belongs to this host: let the guest execute under the new incarnation.
-    Arrive,
 }
 
 /// The next action of the owner; `None`: it waits, or all is as it should be.
@@ -164,15 +138,6 @@ pub fn step(facts: &Facts<'_>) -> Option<Action> {
     let Some(qemu) = facts.qemu else {
         return start::without_qemu(facts);
     };
-    if let Guest::Arriving { attempt, has_memory } = qemu.guest {
-        let is_meant = |moving: CopiesMove| (moving.to, moving.attempt) == (facts.me, attempt);
-        let copies = &known.copies.value;
-        let has_arrived = has_memory && copies.live && copies.moving.is_some_and(is_meant);
-        return Some(if has_arrived { Action::Arrive } else { Action::Kill });
-    }
-    if qemu.incarnation != known.placement.value.incarnation {
-        return Some(Action::Kill);
-    }
     if qemu.is_frozen {
         return None;
     }
@@ -180,13 +145,10 @@ pub fn step(facts: &Facts<'_>) -> Option<Action> {
     if !facts.is_answered {
         return facts.commit(known.next()?);
     }
-    if qemu.has_failed_disk {
-        if let Some(heir) = known.there_except(facts.me).next() {
-            return leave_to(facts, heir);
-        }
-        if !facts.has_disks {
-            return None;
-        }
+    if qemu.has_failed_disk
+        && let Some(heir) = known.there_except(facts.me).next()
+    {
+        return leave_to(facts, heir);
     }
     if !known.copies.value.live {
         return start::before_first_instruction(facts, qemu);
@@ -198,26 +160,22 @@ fn running(facts: &Facts<'_>, qemu: &Qemu) -> Option<Action> {
     if let Some(action) = set::leave(facts, qemu).or_else(|| set::enter(facts, qemu)) {
         return Some(action);
     }
-    if let Some(action) = moving::step(facts, qemu) {
-        return Some(action);
+    let known = facts.known;
+    if let Some(moving) = known.copies.value.moving {
+        let is_in_sync = known.in_set_except(facts.me).any(|(host, _)| host == moving.to);
+        if is_in_sync && qemu.guest != Guest::Off && known.is_on() && known.is_migrating(moving) {
+            return None;
+        }
+        // The guest may be resumed only after this commit has made that of the migration impossible.
+        return facts.commit(Copies {
+            moving: None,
+            ..known.next()?
+        });
     }
-    let is_on = facts.known.is_on();
-    let is_finishing = qemu.join.is_some_and(|join| join.step == JoinStep::Last);
-    let is_busy = is_finishing || qemu.hand_over.is_some_and(|it| it != HandOver::Ready);
-    if !is_busy && (qemu.guest == Guest::Stopped || qemu.guest == Guest::New && is_on) {
-        let leased = facts.known.in_set_except(facts.me).next().is_some();
-        return Some(Action::Continue { leased });
-    }
-    if qemu.guest == Guest::Off && is_on {
-        return Some(Action::Quit);
-    }
-    if facts.known.copies.value.moving.is_some() {
-        return None;
-    }
-    match set::bring_back(facts, qemu) {
-        set::Next::Do(action) => Some(action),
-        set::Next::Wait => None,
-        set::Next::Nothing => matches!(qemu.guest, Guest::Off | Guest::New).then_some(Action::Quit),
+    match qemu.guest {
+        Guest::Stopped => Some(Action::Continue),
+        Guest::Off => Some(Action::Quit),
+        Guest::Running => set::bring_back(facts, qemu),
     }
 }
 

@@ -3,7 +3,7 @@
 //! Must never: keep a copy in the set that QEMU does not write to, or whose host has rebooted; let one enter before it
 //! was flushed.
 
-use plasmavmc_types::{BootId, CopiesEpoch, Copy, CopyState, HostId};
+use plasmavmc_types::{CopiesEpoch, Copy, CopyState, HostId};
 
 use super::super::left;
 use super::{Action, Facts, Guest, Join, JoinStep, Qemu};
@@ -43,30 +43,19 @@ pub(super) fn enter(facts: &Facts<'_>, qemu: &Qemu) -> Option<Action> {
             .filter(is_same)
             .and_then(|copy| Some((copy, join_of(qemu, *host, copy)?.step)));
         match current {
-            Some((_, JoinStep::Last)) => {}
+            _ if !replica.is_whole => return Some(Action::Detach(*host)),
             // The guest goes on first: it has waited long enough.
-            Some((_, JoinStep::Written { .. })) if replica.is_whole && qemu.guest == Guest::Stopped => {}
-            Some((copy, JoinStep::Written { flushed })) if replica.is_whole => {
-                return admit(facts, qemu, *host, copy, flushed);
-            }
+            Some((_, JoinStep::Written | JoinStep::Flushed)) if qemu.guest == Guest::Stopped => {}
+            Some((_, JoinStep::Written)) => return Some(Action::Flush(*host)),
+            Some((copy, JoinStep::Flushed)) => return admit(facts, *host, copy),
             _ => return Some(Action::Detach(*host)),
         }
     }
     None
 }
 
-/// The last steps of a copy into the set, once QEMU writes to it.
-fn admit(facts: &Facts<'_>, qemu: &Qemu, host: HostId, copy: &Copy, flushed: Option<BootId>) -> Option<Action> {
-    if flushed.is_none() {
-        return Some(Action::Flush(host));
-    }
-    if flushed != copy.boot {
-        return Some(Action::Detach(host));
-    }
-    // From the commit on, another host may take over.
-    if !qemu.is_leased {
-        return Some(Action::Lease);
-    }
+/// Records a replica as in sync.
+fn admit(facts: &Facts<'_>, host: HostId, copy: &Copy) -> Option<Action> {
     let mut next = facts.known.next()?;
     let entered = Copy {
         state: CopyState::In,
@@ -78,24 +67,16 @@ fn admit(facts: &Facts<'_>, qemu: &Qemu, host: HostId, copy: &Copy, flushed: Opt
     facts.commit(next)
 }
 
-pub(super) enum Next {
-    Do(Action),
-    Wait,
-    Nothing,
-}
-
 /// Brings back one copy at a time, and the one that was begun first.
-pub(super) fn bring_back(facts: &Facts<'_>, qemu: &Qemu) -> Next {
+pub(super) fn bring_back(facts: &Facts<'_>, qemu: &Qemu) -> Option<Action> {
     let mut missing = facts.missing();
     let begun = missing.find(|(host, copy)| join_of(qemu, *host, copy).is_some());
-    let Some((host, copy)) = begun.or_else(|| facts.missing().next()) else {
-        return Next::Nothing;
-    };
+    let (host, copy) = begun.or_else(|| facts.missing().next())?;
     let same_boot = copy.boot == facts.known.boot(host);
     match join_of(qemu, host, copy).filter(|_| same_boot).map(|join| join.step) {
-        Some(JoinStep::Nearly) => Next::Do(Action::Finish(host)),
-        Some(JoinStep::Copying | JoinStep::Last | JoinStep::Written { .. }) => Next::Wait,
-        Some(JoinStep::Failed) | None => begin(facts, host, copy).map_or(Next::Nothing, Next::Do),
+        Some(JoinStep::Nearly) => Some(Action::Finish(host)),
+        Some(_) => None,
+        None => begin(facts, host, copy),
     }
 }
 

@@ -1,5 +1,7 @@
 //! Executes decisions and handles their results.
 
+use crate::replicas::StartApproval;
+use plasmavmc_core::replicas::record;
 use std::collections::BTreeSet;
 
 use plasmavmc_core::reconcile::{
@@ -42,6 +44,7 @@ impl World {
                     receives: false,
                 };
                 self.launch(site, life, vm, work);
+                self.request_start_approval(site, vm, here);
             }
             HostAction::MakeDisks { vm, attempt, .. } => self.make_disks(site, life, (vm, attempt), here),
             HostAction::RemoveDisks { vm, attempt } => self.remove_disks(site, life, (vm, attempt)),
@@ -121,10 +124,24 @@ impl World {
         self.begin(site, life, vm, (Doing::Launch, work), takes);
     }
 
+    fn request_start_approval(&mut self, site: usize, vm: VmId, here: &Here) {
+        let has_keeper = here
+            .vms
+            .get(&vm)
+            .is_some_and(|vm| record::needs_keeper(&vm.stored, here.host));
+        if let Some(entry) = self.entry(site, vm).filter(|_| has_keeper) {
+            entry.approval = StartApproval::Requested;
+            self.look_soon(site, 1);
+        }
+    }
+
     fn make_disks(&mut self, site: usize, life: u64, (vm, attempt): (VmId, AttemptId), here: &Here) {
         if self.pool.written.contains(&vm) {
             let name = self.vm_name(vm);
             self.violated("a disk made anew", format!("{name} has data on its disks"));
+        }
+        if self.has_local_disks(vm) {
+            self.sites[site].storage.create_disks(vm);
         }
         let record = here.vms.get(&vm).and_then(|vm| vm.stored.record.as_ref());
         let volumes = record
@@ -155,6 +172,7 @@ impl World {
         if let Some(entry) = self.entry(site, vm) {
             entry.doing = Some((doing, number));
             entry.work = Some(work);
+            entry.approval = StartApproval::Granted;
         }
         self.after(takes, Event::Work { site, life, vm, number });
     }

@@ -1,5 +1,6 @@
 //! Servers that start, catch up, adopt running VMs, and stop.
 
+use crate::replicas::StartApproval;
 use std::collections::BTreeMap;
 
 use plasmavmc_core::session::{HostSession, Rights, Step};
@@ -59,6 +60,7 @@ impl World {
             leads: None,
             contact,
             entries: BTreeMap::new(),
+            keepers: BTreeMap::new(),
             looks_at: None,
             round: 0,
             round_waits: 0,
@@ -98,7 +100,9 @@ impl World {
         self.fact(|| format!("server of {name} {why}"));
         let begins = self.setup.delays.random && self.sites[site].powered;
         for (vm, entry) in server.entries {
-            if let Some(work) = entry.work.filter(|_| begins)
+            if let Some(work) = entry
+                .work
+                .filter(|_| begins && entry.approval == StartApproval::Granted)
                 && self.rng.percent(50)
             {
                 drop(self.do_work(site, vm, &work));
@@ -183,7 +187,9 @@ impl World {
         here.powered = true;
         here.paused = false;
         here.instance = ids::instance(number);
-        here.boot = ids::boot(number);
+        if !self.setup.breaks.has(Break::NoBoot) {
+            here.boot = ids::boot(number);
+        }
         here.clock.offset_ms = offset_ms;
         here.guard_held_ms = 0;
         self.sites[site].guard_gone_ms = Some(self.local_ms(site));
@@ -199,6 +205,7 @@ impl World {
         self.sites[site].paused = false;
         self.sites[site].powered = false;
         self.stop_server(site, "has no power");
+        self.lose_page_cache(site);
         let here = &mut self.sites[site];
         here.guard = None;
         let qemus = std::mem::take(&mut here.qemus);

@@ -45,6 +45,7 @@ impl World {
             .at(self.sites[site].server.as_ref().map_or(0, |server| server.applied))
             .view
             .clone();
+        self.step_keepers(site, life, &view);
         let host = self.sites[site].host;
         let placed = view.vms.iter().filter(|(_, vm)| vm.concerns(host)).map(|(id, _)| *id);
         let known = self.sites[site]
@@ -118,7 +119,11 @@ impl World {
         let machine = entry.has_machine.and_then(|attempt| {
             let qemu = self.sites[site].qemus.get(&vm).filter(|qemu| qemu.attempt == attempt)?;
             let leased = entry.knows_leased || self.breaks(Break::LeasedBeforeHeld);
-            Some(self.machine_of(vm, qemu, leased, view))
+            let mut machine = self.machine_of(vm, qemu, leased, view);
+            if self.has_io_error(site, vm) {
+                machine.conditions.clear();
+            }
+            Some(machine)
         });
         let mut claimed = entry.claimed;
         let status = view.vms.get(&vm).and_then(|vm| vm.current_status());

@@ -47,7 +47,7 @@ impl World {
 
     /// Ends the sending, and tells the server of the source, if it still runs.
     pub(super) fn end_sending(&mut self, site: usize, vm: VmId, migration: &Migration) {
-        let is_sent = self.transfer(site, vm, migration);
+        let is_sent = self.transfer(site, vm, migration) || self.breaks(Break::MoveEmpty);
         let sending = match is_sent && !self.fails() {
             true => Sending::Sent,
             false => Sending::Failed("QEMU could not send its memory".to_owned()),
@@ -69,7 +69,9 @@ impl World {
         };
         let source = self.sites[site].living(vm).copied();
         let source = source.filter(|it| is_ready(it, migration.from.attempt));
-        let Some(source) = source.filter(|it| matches!(it.run, Run::Running | Run::Paused(_))) else {
+        let Some(source) =
+            source.filter(|it| matches!(it.run, Run::Running | Run::Paused(_)) && self.flush_for_migration(site, vm))
+        else {
             self.kill_qemu(to, vm, Exit::Code(1));
             return false;
         };
@@ -104,12 +106,15 @@ impl World {
         };
         match qemu.run {
             Run::Sent | Run::Incoming { .. } if qemu.shared && is_locked => return false,
-            Run::Incoming { has_memory: false } => return false,
-            Run::Incoming { has_memory: true } => self.counts.migrations += 1,
+            Run::Incoming { has_memory: false } if !self.setup.breaks.has(Break::MoveEmpty) => return false,
+            Run::Incoming { .. } => self.counts.migrations += 1,
             Run::Sent => qemu.memory = later,
             _ => return true,
         }
-        qemu.run = Run::Running;
+        if std::mem::replace(&mut qemu.run, Run::Running) != Run::Sent {
+            self.sites[site].storage.close_exports(vm);
+            self.check_disks_at_start(site, vm);
+        }
         let (vm_name, name) = (self.vm_name(vm), self.sites[site].name.clone());
         self.fact(|| format!("{vm_name} goes on on {name}"));
         true

@@ -1,5 +1,7 @@
 //! Actions on QEMUs, with the true state of locks, claims and signals.
 
+use crate::breaks::Break;
+use crate::replicas::StartApproval;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::reconcile::{Doing, LaunchFailure, LaunchFailureKind, Order, Ordered};
 use plasmavmc_types::{AttemptId, Exit, Incarnation, PauseCause, VmId};
@@ -30,6 +32,11 @@ impl World {
         else {
             return;
         };
+        let approval = entry.approval;
+        if approval == StartApproval::Requested {
+            let takes = self.rng.within(self.setup.delays.launch);
+            return self.after(takes, Event::Work { site, life, vm, number });
+        }
         let Some(work) = entry.work.take() else { return };
         if let Work::Order { ordered, is_refused } = &work {
             return self.carry_order(site, vm, ordered, *is_refused);
@@ -42,6 +49,9 @@ impl World {
         match &work {
             Work::Launch { attempt, .. } => {
                 let done = match fails {
+                    _ if approval == StartApproval::Refused => {
+                        Err((LaunchFailureKind::Waits, "its replicas are not ready".to_owned()))
+                    }
                     true => Err(self.mishap(site, vm, &work)),
                     false => self.do_work(site, vm, &work),
                 };
@@ -81,7 +91,7 @@ impl World {
             Work::Hold { attempt, goes_on } => self.hold(site, vm, *attempt, *goes_on),
             Work::Kill { attempt } => {
                 if self.sites[site].living(vm).is_some_and(|qemu| qemu.attempt == *attempt)
-                    || self.breaks(crate::breaks::Break::ClaimWithoutAttempt)
+                    || self.breaks(Break::ClaimWithoutAttempt)
                 {
                     self.kill_qemu(site, vm, Exit::Killed);
                 }
@@ -116,6 +126,13 @@ impl World {
 
     /// Pauses or continues the guest.
     fn hold(&mut self, site: usize, vm: VmId, attempt: AttemptId, goes_on: bool) -> bool {
+        // The daemon refuses a pause that the keeper would undo.
+        let is_stalled = self.sites[site]
+            .living(vm)
+            .is_some_and(|qemu| qemu.run == Run::Paused(PauseCause::IoError));
+        if !goes_on && is_stalled && self.has_io_error(site, vm) {
+            return false;
+        }
         let is_it = |qemu: &&mut Qemu| qemu.attempt == attempt && !qemu.stopped && !qemu.monitor_is_silent;
         let Some(qemu) = self.sites[site].qemus.get_mut(&vm).filter(is_it) else {
             return false;
@@ -162,6 +179,9 @@ impl World {
             if self.is_locked(vm) {
                 return waits("somebody else has the lock of its disk");
             }
+        }
+        if !self.open_disks(site, vm, *attempt, *receives) {
+            return Err((LaunchFailureKind::Refused, "its disks are missing".to_owned()));
         }
         self.pids += 1;
         let qemu = Qemu {
@@ -223,7 +243,7 @@ impl World {
     /// The guest executes for the first time. A leased one may do so only before the lease deadline.
     fn cont(&mut self, site: usize, vm: VmId, attempt: AttemptId) -> bool {
         let local = self.local_ms(site);
-        let (no_guard, memory) = (self.breaks(crate::breaks::Break::NoGuard), self.store.number());
+        let (no_guard, memory) = (self.breaks(Break::NoGuard), self.store.number());
         let here = &mut self.sites[site];
         let is_ahead = here.guard.as_ref().is_some_and(|guard| guard.deadman.may_thaw(local));
         let Some(qemu) = here
@@ -243,6 +263,7 @@ impl World {
             let incarnation = qemu.incarnation;
             let (vm_name, name) = (self.vm_name(vm), self.sites[site].name.clone());
             self.fact(|| format!("{vm_name} executes on {name} (incarnation {incarnation})"));
+            self.check_disks_at_start(site, vm);
         }
         true
     }

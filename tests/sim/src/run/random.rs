@@ -1,6 +1,7 @@
 //! Derives the cluster, its faults and its clients from a seed.
 
 mod faults;
+mod replicas;
 
 use plasmavmc_types::{AgentPolicy, HaPolicy, Timings, TimingsFields};
 
@@ -31,6 +32,10 @@ pub enum Profile {
     Toggles,
     /// Guests power off and crash, and clients make calls.
     Calls,
+    /// VMs with replicated disks; hosts, disks and the network fail.
+    Replicas,
+    /// VMs with replicated disks, and one failure: they must run again without a repair.
+    SingleFailure,
 }
 
 impl Profile {
@@ -45,8 +50,15 @@ impl Profile {
             _ if seed % 20 == 9 => Profile::Clone,
             _ => Profile::Calls,
         };
+        let replicas = if seed.is_multiple_of(7) {
+            Profile::SingleFailure
+        } else {
+            Profile::Replicas
+        };
         match broken {
+            None if seed / 40 % 2 == 1 => replicas,
             None => usual,
+            Some(broken) if broken.is_of_replicas() => replicas,
             Some(Break::FenceAfterGap | Break::FenceWithoutQuorum) => Profile::Gaps,
             Some(Break::SecondInstanceEarly | Break::StrangerAfterFence | Break::ClaimWithoutAttempt) => Profile::Clone,
             Some(Break::LeaseWithdrawn | Break::LeasedBeforeHeld) => Profile::Toggles,
@@ -76,58 +88,69 @@ pub fn setup_of(seed: u64, broken: Option<Break>) -> (Setup, Vec<(u64, Outside)>
         breaks: broken.map(Breaks::of).unwrap_or_default(),
         heal_at_ms: HEAL_AT_MS,
         rest_within_ms: REST_WITHIN_MS,
+        interrupt_percent: 0,
+        guests_idle_from_ms: u64::MAX,
+        guards_hang: false,
     };
+    if profile == Profile::Replicas {
+        setup.interrupt_percent = [0, 1, 3, 6][rng.index(4)];
+        setup.guests_idle_from_ms = rng.within((FAULTS_FROM_MS, 4 * HEAL_AT_MS));
+        setup.guards_hang = rng.percent(10);
+    }
     let mut events = Vec::new();
     for (index, vm) in setup.vms.iter_mut().enumerate() {
         vm.created_ms = rng.within((1500, 6000));
         events.push((vm.created_ms, Outside::Create(index as u64 + 1)));
     }
+    let mut faults = Faults {
+        rng: &mut rng,
+        setup: &setup,
+        profile,
+        events: &mut events,
+    };
+    if profile == Profile::SingleFailure {
+        faults.single_failure(HEAL_AT_MS / 2);
+    } else {
+        add_faults(&mut faults);
+        add_independent(&setup, profile, broken, &mut events);
+    }
+    events.push((HEAL_AT_MS, Outside::Heal));
+    (setup, events)
+}
+
+fn add_faults(faults: &mut Faults<'_>) {
+    let profile = faults.profile;
     let count = if profile == Profile::Gaps {
         3
     } else {
-        rng.within((2, 9))
+        faults.rng.within((2, 9))
     };
     for number in 0..count {
         // With gaps between them: two outages in direct succession look like one in which some host was heard.
         let at_ms = match profile {
-            Profile::Gaps => FAULTS_FROM_MS + number * 20_000 + rng.within((0, 5000)),
-            _ => rng.within((FAULTS_FROM_MS, HEAL_AT_MS - 6000)),
+            Profile::Gaps => FAULTS_FROM_MS + number * 20_000 + faults.rng.within((0, 5000)),
+            _ => faults.rng.within((FAULTS_FROM_MS, HEAL_AT_MS - 6000)),
         };
-        Faults {
-            rng: &mut rng,
-            setup: &setup,
-            profile,
-            events: &mut events,
-        }
-        .add(at_ms);
+        faults.add(at_ms);
     }
-    let changes = if rng.percent(40) { rng.within((1, 4)) } else { 0 };
+    let changes = if faults.rng.percent(40) {
+        faults.rng.within((1, 4))
+    } else {
+        0
+    };
     for _ in 0..changes {
-        let at_ms = rng.within((FAULTS_FROM_MS - 3000, HEAL_AT_MS - 2000));
-        Faults {
-            rng: &mut rng,
-            setup: &setup,
-            profile,
-            events: &mut events,
-        }
-        .change_timings(at_ms);
+        let at_ms = faults.rng.within((FAULTS_FROM_MS - 3000, HEAL_AT_MS - 2000));
+        faults.change_timings(at_ms);
     }
-    if profile != Profile::Gaps {
-        let calls = if profile == Profile::Calls { 40 } else { 3 };
-        for _ in 0..rng.within((0, calls)) {
-            let at_ms = rng.within((FAULTS_FROM_MS - 2000, HEAL_AT_MS - 2000));
-            Faults {
-                rng: &mut rng,
-                setup: &setup,
-                profile,
-                events: &mut events,
-            }
-            .call(at_ms);
-        }
+    let calls = match profile {
+        Profile::Gaps => 0,
+        Profile::Calls => 40,
+        _ => 3,
+    };
+    for _ in 0..faults.rng.within((0, calls)) {
+        let at_ms = faults.rng.within((FAULTS_FROM_MS - 2000, HEAL_AT_MS - 2000));
+        faults.call(at_ms);
     }
-    add_independent(&setup, profile, broken, &mut events);
-    events.push((HEAL_AT_MS, Outside::Heal));
-    (setup, events)
 }
 
 /// Adds the events that have random choices of their own, so that the other events of a seed stay the same.
@@ -204,15 +227,16 @@ fn hosts(profile: Profile, rng: &mut Rng) -> Vec<HostSetup> {
 }
 
 fn vms(profile: Profile, rng: &mut Rng) -> Vec<VmSetup> {
-    let count = rng.within((1, 5));
+    let count = rng.within((1, if profile == Profile::Replicas { 2 } else { 5 }));
     (0..count)
         .map(|number| {
             let mut vm = VmSetup::new(&format!("vm{}", number + 1));
             vm.disks = match profile {
                 Profile::Net | Profile::Clone | Profile::Toggles => Disks::None,
                 Profile::Pauses => Disks::Shared,
+                Profile::Replicas | Profile::SingleFailure => Disks::Replicated,
                 _ => *rng
-                    .pick(&[Disks::None, Disks::Shared, Disks::None, Disks::Local])
+                    .pick(&[Disks::None, Disks::Shared, Disks::None, Disks::Local, Disks::Replicated])
                     .unwrap_or(&Disks::None),
             };
             vm.memory_mb = rng.within((256, 1500));
@@ -255,7 +279,10 @@ fn delays(profile: Profile, broken: Option<Break>, rng: &mut Rng) -> Delays {
         (delays.late_percent, delays.late) = (30, (200, 12_000));
     }
     match profile {
-        Profile::Gaps => (delays.late_percent, delays.loss_percent, delays.commit) = (0, 0, (2, 30)),
+        Profile::Replicas => delays.fail_percent = 2,
+        Profile::Gaps | Profile::SingleFailure => {
+            (delays.late_percent, delays.loss_percent, delays.commit) = (0, 0, (2, 30))
+        }
         Profile::Calls => delays.fail_percent = 10,
         _ => {}
     }

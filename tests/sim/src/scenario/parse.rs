@@ -1,5 +1,6 @@
 //! Parses scenarios. `tests/scenarios/README.md` describes the format.
 
+use crate::replicas::StorageFault;
 use plasmavmc_types::{AgentPolicy, HaPolicy, HostMode, Leaving, OperationKind, RestartPolicy, Timings, TimingsFields};
 
 use crate::setup::{Delays, Disks, HostSetup, Setup, VmSetup};
@@ -292,6 +293,8 @@ impl Reading {
             ["broken", name, on] => Outside::Broken(vm(name)?, host(on)?, true),
             ["mended", name, on] => Outside::Broken(vm(name)?, host(on)?, false),
             ["timings", changed @ ..] => Outside::Timings(self.timings(changed)?),
+            ["recover", name, from] => Outside::Recover(vm(name)?, host(from)?),
+            [word, name] if let Some(fault) = StorageFault::named(word) => Outside::Storage(host(name)?, fault),
             ["heal"] => Outside::Heal,
             other => return Err(format!("{} is no command", other.join(" "))),
         })
@@ -313,6 +316,9 @@ impl Reading {
                 breaks: crate::breaks::Breaks::default(),
                 heal_at_ms: self.end_ms,
                 rest_within_ms: 0,
+                interrupt_percent: 0,
+                guests_idle_from_ms: u64::MAX,
+                guards_hang: false,
             },
             from_ms: self.from_ms.or(first).unwrap_or(0),
             events: self.events,
@@ -343,6 +349,7 @@ fn disks(text: &str) -> Said<Disks> {
         "none" => Ok(Disks::None),
         "shared" => Ok(Disks::Shared),
         "local" => Ok(Disks::Local),
+        "replicated" => Ok(Disks::Replicated),
         other => Err(format!("disks are none, shared or local, not {other}")),
     }
 }

@@ -13,6 +13,7 @@
 //! ```
 //! Must never: use the view of a component if the true state is available.
 
+use crate::replicas::Ledger;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -46,6 +47,7 @@ pub struct Violation {
 #[derive(Debug, Clone, Default)]
 pub struct Checker {
     pub violations: Vec<Violation>,
+    pub ledgers: BTreeMap<VmId, Ledger>,
     /// The highest incarnation that has executed, by VM.
     pub executed: BTreeMap<VmId, Incarnation>,
     /// The state of the guest that has executed last, by VM.
@@ -73,6 +75,9 @@ impl World {
     }
 
     pub fn check_now(&mut self) {
+        if self.setup.guards_hang {
+            return;
+        }
         let mut found = Vec::new();
         let mut executing: BTreeMap<VmId, (usize, Incarnation)> = BTreeMap::new();
         for site in self.sites.iter().filter(|site| site.powered && !site.paused) {
@@ -139,6 +144,7 @@ impl World {
                 Entry::Placement(..) | Entry::Status(..) if txn.what == HAND_OVER => {}
                 Entry::Placement(vm, placement) => self.check_placement(before, txn, *vm, placement),
                 Entry::Status(vm, status) => self.check_status(before, txn, *vm, status),
+                Entry::Copies(vm, record) => self.check_replica_record(before, txn.by, *vm, record),
                 Entry::Operation(_, operation) => self.check_operation(before, operation),
                 Entry::Session(host, session) if session.is_open() => {
                     self.check_opening(before, txn.by, *host, session);
@@ -182,7 +188,9 @@ impl World {
     }
 
     fn check_placement(&mut self, before: &ClusterView, txn: &Txn, vm: VmId, placement: &plasmavmc_types::Placement) {
-        if !matches!(txn.by, By::Controller(_)) {
+        // A keeper or an admin may move a VM too, together with its replicas. Only the consequences of that are checked.
+        let has_replicas = before.vms.get(&vm).is_some_and(|vm| vm.copies.is_some());
+        if !matches!(txn.by, By::Controller(_)) && !has_replicas {
             self.violated("one writer", format!("{:?} placed {vm}", txn.by));
         }
         let Some(known) = before.vms.get(&vm) else { return };
@@ -198,7 +206,7 @@ impl World {
         let session = before.hosts.get(&was.value.host).and_then(|host| host.session.as_ref());
         let is_fenced = session.is_some_and(|session| !session.value.is_open());
         let is_allowed = runs_nowhere(known) || has_lost_host(before, known) || (is_fenced && status.value.leased);
-        if !is_allowed {
+        if !is_allowed && !has_replicas {
             self.violated(
                 "I5",
                 format!(
@@ -303,7 +311,9 @@ impl World {
         let status = view.vms.get(&vm).and_then(|vm| vm.current_status());
         let is_claimed = status.is_some_and(|status| status.value.attempt == attempt);
         let is_in_session = own.is_some_and(|own| own.revision == revision_of(stored));
-        if here.living(vm).is_some() || (is_in_session && !is_claimed) {
+        // The controller may move a VM with replicas until its keeper has approved the start.
+        let has_replicas = view.vms.get(&vm).is_some_and(|vm| vm.copies.is_some());
+        if here.living(vm).is_some() || (is_in_session && !is_claimed && !has_replicas) {
             let text = format!("{} starts {} as {attempt}: {status:?}", here.name, self.vm_name(vm));
             self.violated("one attempt", text);
         }
@@ -374,7 +384,8 @@ impl World {
     pub fn unsettled(&self) -> Vec<String> {
         let view = self.store.newest();
         let mut missing = Vec::new();
-        for (vm, known) in &view.vms {
+        for (vm, known) in view.vms.iter().filter(|(vm, _)| !self.has_lost_disks(**vm)) {
+            missing.extend(self.unsettled_replicas(*vm));
             let Some(record) = &known.record else { continue };
             let name = self.vm_name(*vm);
             let running: Vec<&crate::host::Site> = self.sites.iter().filter(|site| site.executes(*vm)).collect();
@@ -415,9 +426,19 @@ impl World {
                 ));
             }
         }
+        missing.extend(self.unfinished_work());
+        missing
+    }
+
+    fn unfinished_work(&self) -> Vec<String> {
+        let view = self.store.newest();
+        let mut missing = Vec::new();
         let migrating = view.vms.iter().filter(|(_, vm)| vm.migration.is_some());
         missing.extend(migrating.map(|(vm, _)| format!("the migration of {} is left", self.vm_name(*vm))));
-        let open = view.operations.values().filter(|operation| !operation.value.is_ended());
+        let open = view
+            .operations
+            .values()
+            .filter(|operation| !operation.value.is_ended() && !self.is_hopeless(&operation.value));
         missing.extend(open.map(|operation| format!("{:?} has not ended", operation.value)));
         for site in &self.sites {
             let entries = site.server.iter().flat_map(|server| &server.entries);
@@ -428,6 +449,23 @@ impl World {
         let names = view.names.values().filter(|vm| !view.vms.contains_key(&vm.value));
         missing.extend(names.map(|vm| format!("{} is no more, and has its name", self.vm_name(vm.value))));
         missing
+    }
+
+    fn is_hopeless(&self, operation: &Operation) -> bool {
+        operation.lifecycle().is_some_and(|(vm, _)| self.has_lost_disks(vm))
+    }
+
+    /// Checks that every VM runs, although the one failure has not been repaired. A resync may pause it briefly.
+    pub fn check_survival(&mut self, from_ms: u64, until_ms: u64) {
+        self.run_until(from_ms);
+        let mut down = self.check.acknowledged.clone();
+        for at_ms in (from_ms..until_ms).step_by(100) {
+            self.run_until(at_ms);
+            down.retain(|vm| !self.sites.iter().any(|site| site.executes(*vm)));
+        }
+        for vm in down {
+            self.violated("survives one failure", format!("{} does not run", self.vm_name(vm)));
+        }
     }
 
     /// Checks that acknowledged VMs still exist unless they were deleted, and that operations finished in time.
@@ -443,6 +481,9 @@ impl World {
         let in_time = std::mem::take(&mut self.check.in_time);
         let ended = in_time.iter().filter_map(|operation| view.operations.get(operation));
         for operation in ended.filter(|operation| too_late(operation)) {
+            if self.is_hopeless(&operation.value) {
+                continue;
+            }
             self.violated("done in time", format!("{:?}", operation.value));
         }
         let lost = |vm: &&VmId| view.vms.get(vm).is_none_or(|vm| vm.record.is_none());

@@ -94,6 +94,7 @@ impl World {
         if self.breaks(Break::TodaysTimingsJudge) {
             as_of_today(Arc::make_mut(&mut view));
         }
+        self.break_controller_view(&mut view);
         let actions = plan(&view, &heard, self.wall_ms(site));
         let count = actions.len();
         if let Some(server) = self.sites[site].server_of(life) {
@@ -144,15 +145,6 @@ impl World {
 
     fn carry_out(&mut self, site: usize, life: u64, round: u64, action: ControlAction) {
         let mut change = action.change;
-        // This model has no copies of disks.
-        if change
-            .puts
-            .iter()
-            .any(|put| matches!(put, Entry::Migration(_, it) if it.copies_disks))
-        {
-            change.puts.clear();
-            change.decision = None;
-        }
         self.check_change(&change);
         match action.kind {
             ControlKind::Fence if self.breaks(Break::FenceWithoutHeartbeatGuard) => {

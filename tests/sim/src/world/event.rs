@@ -106,6 +106,11 @@ pub enum Event {
         life: u64,
         number: u64,
     },
+    GuestIo {
+        site: usize,
+        vm: VmId,
+        attempt: AttemptId,
+    },
     PowersOff {
         site: usize,
         vm: VmId,

@@ -37,6 +37,11 @@ impl World {
 
     /// Sends a transaction, once.
     pub fn propose(&mut self, site: usize, txn: Txn, reply: Reply) -> u64 {
+        self.propose_after(0, site, txn, reply)
+    }
+
+    /// Sends a transaction that is delayed on its way.
+    pub fn propose_after(&mut self, delay_ms: u64, site: usize, txn: Txn, reply: Reply) -> u64 {
         let id = self.store.number();
         let Some(leader) = self.leader_of(site) else { return id };
         let Some(takes) = self.message(site, leader) else {
@@ -49,7 +54,7 @@ impl World {
             taken: None,
         };
         self.store.proposals.insert(id, proposal);
-        self.after(takes, Event::Arrive(id));
+        self.after(delay_ms + takes, Event::Arrive(id));
         id
     }
 
@@ -102,6 +107,7 @@ impl World {
         };
         match proposal.reply {
             Reply::Nobody => {}
+            Reply::Keeper { vm, number } => self.keeper_committed(site, vm, number, outcome),
             Reply::Heartbeat { life, sent } => self.heartbeat_answered(site, life, sent, outcome),
             Reply::Write { life, vm, number } => self.wrote(site, life, (vm, number), outcome),
             Reply::Order { life, vm, number } => self.gate_passed(site, life, (vm, number), outcome),

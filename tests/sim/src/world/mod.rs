@@ -26,7 +26,7 @@ use crate::host::{Clock, Site};
 use crate::ids;
 use crate::log::{Level, Log};
 use crate::rng::Rng;
-use crate::setup::{Setup, WALL_MS};
+use crate::setup::{Disks, Setup, VmSetup, WALL_MS};
 use crate::store::{Outcome, Store};
 use crate::world::check::Checker;
 
@@ -65,6 +65,32 @@ pub struct Counts {
     pub starts: u64,
     pub migrations: u64,
     pub elections: u64,
+    /// Seeds in which a replica got in sync.
+    pub replicated_seeds: u64,
+    /// Writes and flushes of guests.
+    pub acknowledged: u64,
+    pub resyncs: u64,
+    pub cold_starts: u64,
+    pub accepted_losses: u64,
+}
+
+impl std::ops::AddAssign for Counts {
+    fn add_assign(&mut self, other: Self) {
+        self.steps += other.steps;
+        self.fences += other.fences;
+        self.false_fences += other.false_fences;
+        self.failovers += other.failovers;
+        self.freezes += other.freezes;
+        self.thaws += other.thaws;
+        self.starts += other.starts;
+        self.migrations += other.migrations;
+        self.elections += other.elections;
+        self.replicated_seeds += other.replicated_seeds;
+        self.acknowledged += other.acknowledged;
+        self.resyncs += other.resyncs;
+        self.cold_starts += other.cold_starts;
+        self.accepted_losses += other.accepted_losses;
+    }
 }
 
 /// The shared pool: the claims, and the locks that dead hosts still hold.
@@ -175,6 +201,7 @@ impl World {
             guard_held_ms: 0,
             suspended_ms: None,
             qemus: BTreeMap::new(),
+            storage: Default::default(),
             applied: 0,
             synced: 0,
             copy: None,
@@ -231,13 +258,22 @@ impl World {
         self.log.add(self.now_ms, Level::Detail, text);
     }
 
+    fn vm_setup(&self, vm: VmId) -> Option<&VmSetup> {
+        let number = usize::try_from(vm.as_uuid().as_u128() & 0xffff).ok()?;
+        self.setup.vms.get(number.checked_sub(1)?)
+    }
+
     pub fn vm_name(&self, vm: VmId) -> String {
-        let number = vm.as_uuid().as_u128() & 0xffff;
-        let index = usize::try_from(number).unwrap_or(0).wrapping_sub(1);
-        self.setup
-            .vms
-            .get(index)
-            .map_or_else(|| vm.to_string(), |vm| vm.name.clone())
+        self.vm_setup(vm).map_or_else(|| vm.to_string(), |vm| vm.name.clone())
+    }
+
+    pub fn has_local_disks(&self, vm: VmId) -> bool {
+        self.vm_setup(vm)
+            .is_some_and(|vm| matches!(vm.disks, Disks::Local | Disks::Replicated))
+    }
+
+    pub fn site_of(&self, host: HostId) -> usize {
+        self.sites.iter().position(|site| site.host == host).unwrap_or_default()
     }
 
     pub fn host_name(&self, host: HostId) -> String {
@@ -278,6 +314,7 @@ impl World {
             return self.at(free_ms, event);
         }
         match event {
+            Event::GuestIo { site, vm, attempt } => self.guest_io(site, vm, attempt),
             Event::Raft => self.raft_tick(),
             Event::Arrive(proposal) => self.arrive(proposal),
             Event::Commit(proposal) => self.commit_due(proposal),

@@ -2,6 +2,7 @@
 
 mod words;
 
+use crate::replicas::StorageFault;
 use plasmavmc_core::lifecycle::{admit, admit_delete};
 use plasmavmc_core::operations::cancel::cancel;
 use plasmavmc_core::stored::{Entry, Key};
@@ -88,6 +89,9 @@ pub enum Outside {
     Timings(Timings),
     /// An operator removes a host and confirms that it is dead.
     TakeOut(usize),
+    Storage(usize, StorageFault),
+    /// An admin recovers a VM from the older replica on this host.
+    Recover(u64, usize),
     Heal,
 }
 
@@ -127,6 +131,7 @@ impl World {
             }
             Outside::CopyDisk(site) => self.sites[site].copy = Some(self.sites[site].synced),
             Outside::SetBack(site) => self.set_back(site),
+            Outside::Storage(site, fault) => self.storage_fault(site, fault),
             Outside::Heal => self.heal(),
             Outside::GuestDies(vm) => self.guest_dies(ids::vm(vm)),
             Outside::GuestPowersOff(vm) => self.guest_powers_off(ids::vm(vm)),
@@ -176,6 +181,7 @@ impl World {
                 (qemu.agent_is_silent, qemu.monitor_is_silent) = (false, false);
             }
             (here.guard_broken, here.guard_held_ms) = (false, 0);
+            self.storage_fault(site, StorageFault::Repair);
             self.wake(site);
             let here = &self.sites[site];
             if here.is_clone && !here.powered {
@@ -240,6 +246,7 @@ impl World {
             | Outside::TakeOut(_) => self.call_of_host(call, &view, now_ms),
             Outside::Ask(number, kind) => self.ask(ids::vm(*number), *kind, false, now_ms),
             Outside::Migrate(number, site) => self.migrate(ids::vm(*number), *site, now_ms),
+            Outside::Recover(number, site) => self.recover_from_replica(ids::vm(*number), *site),
             Outside::Cancel(number) => {
                 let open = view.open_operations(ids::vm(*number));
                 let vm = view.vms.get(&ids::vm(*number));
@@ -331,10 +338,8 @@ impl World {
             operation: ids::operation(self.operations),
         };
         let heard = self.heard(self.store.leader?);
-        // This model has no copies of disks.
-        let mut prepared = migration::prepare(self.store.newest(), &heard, request)
-            .ok()
-            .filter(|it| !it.copies_disks)?;
+
+        let mut prepared = migration::prepare(self.store.newest(), &heard, request).ok()?;
         if self.breaks(Break::MigrationKeepsIncarnation) {
             prepared.to.placement.incarnation = prepared.from.placement.incarnation;
         }

@@ -8,7 +8,17 @@ use plasmavmc_sim::run::{Profile, catch, live, play};
 fn hundreds_of_seeds_break_no_rule() {
     let (sum, failed) = play(1, 500, None);
     assert!(failed.is_empty(), "{failed:#?}");
-    let happened = sum.fences > 20 && sum.failovers > 20 && sum.thaws > 20 && sum.migrations > 100;
+    let counts = sum.counts;
+    let happened = [
+        counts.fences,
+        counts.failovers,
+        counts.thaws,
+        counts.migrations,
+        counts.resyncs,
+        counts.cold_starts,
+    ]
+    .iter()
+    .all(|count| *count > 100);
     assert!(happened, "too little happened: {sum:?}");
 }
 
@@ -37,7 +47,7 @@ fn a_replay_is_exact() {
 
 #[test]
 fn a_switch_that_reboots_makes_nobody_look_dead() {
-    let gaps: Vec<u64> = (1..400)
+    let gaps: Vec<u64> = (1..800)
         .filter(|seed| Profile::of(*seed, None) == Profile::Gaps)
         .collect();
     assert!(gaps.len() >= 30);
@@ -55,4 +65,23 @@ fn without_the_rule_of_gaps_live_hosts_are_fenced_in_masses() {
         false_fences += lived.counts.false_fences;
     }
     assert!(false_fences >= 20, "{false_fences}");
+}
+
+/// `cargo xtask sim breaks` tries all rules; some need thousands of seeds.
+#[test]
+fn disabled_rules_of_replicas_lose_writes() {
+    for broken in [
+        Break::StartKeepsSet,
+        Break::NoBoot,
+        Break::UncleanAttach,
+        Break::OldExport,
+        Break::GateOpen,
+        Break::NoFlush,
+        Break::NotedAnyQemu,
+        Break::AnyCopy,
+        Break::QuitWithoutFlush,
+        Break::OneDisk,
+    ] {
+        assert_eq!(catch(1, 400, broken).rule, Some("no lost write"), "{}", broken.word());
+    }
 }

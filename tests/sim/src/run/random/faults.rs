@@ -58,8 +58,14 @@ pub(super) struct Faults<'a> {
 }
 
 impl Faults<'_> {
-    fn push(&mut self, at_ms: u64, what: Outside) {
+    pub fn push(&mut self, at_ms: u64, what: Outside) {
         self.events.push((at_ms.min(HEAL_AT_MS - 1), what));
+    }
+
+    /// Makes a host active again, when there is a leader to accept that.
+    pub fn reactivate(&mut self, site: usize) {
+        self.events
+            .push((HEAL_AT_MS + ACTIVE_AGAIN_MS, Outside::Mode(site, HostMode::Active)));
     }
 
     /// The duration of a fault: often close to the time until a host is fenced.
@@ -72,7 +78,7 @@ impl Faults<'_> {
         }
     }
 
-    fn site(&mut self) -> usize {
+    pub fn site(&mut self) -> usize {
         let originals = self.setup.hosts.iter().filter(|host| host.clone_of.is_none()).count();
         self.rng.index(originals)
     }
@@ -85,6 +91,7 @@ impl Faults<'_> {
                 self.push(at_ms, Outside::CutAll);
                 self.push(until_ms, Outside::MendAll);
             }
+            Profile::Replicas if self.rng.percent(60) => self.replica_fault(site, at_ms, until_ms),
             Profile::Pauses if self.rng.percent(50) => {
                 self.push(at_ms, Outside::Pause(site));
                 self.push(until_ms, Outside::Resume(site));
@@ -108,7 +115,7 @@ impl Faults<'_> {
         }
     }
 
-    fn cut_for(&mut self, site: usize, at_ms: u64, until_ms: u64) {
+    pub fn cut_for(&mut self, site: usize, at_ms: u64, until_ms: u64) {
         self.push(at_ms, Outside::Cut(site));
         self.push(until_ms, Outside::Join(site));
     }
@@ -163,9 +170,7 @@ impl Faults<'_> {
                     self.push(goes, Outside::PowerOff(site));
                     self.push(until_ms + 12_000, Outside::PowerOn(site, 1000));
                 }
-                // Sent when there is a leader to accept it.
-                let stays = Outside::Mode(site, HostMode::Active);
-                self.events.push((HEAL_AT_MS + ACTIVE_AGAIN_MS, stays));
+                self.reactivate(site);
             }
             0..=3 => {
                 self.push(at_ms, Outside::PowerOff(site));
@@ -197,9 +202,7 @@ impl Faults<'_> {
                     _ => Outside::DrainLive(site),
                 };
                 self.push(at_ms, closes);
-                // Sent when there is a leader to accept it.
-                let stays = Outside::Mode(site, HostMode::Active);
-                self.events.push((HEAL_AT_MS + ACTIVE_AGAIN_MS, stays));
+                self.reactivate(site);
             }
             10 => {
                 let vm = self.vm();
@@ -238,7 +241,7 @@ impl Faults<'_> {
         }
     }
 
-    fn vm(&mut self) -> u64 {
+    pub fn vm(&mut self) -> u64 {
         self.rng.within((1, self.setup.vms.len() as u64))
     }
 

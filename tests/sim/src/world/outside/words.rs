@@ -23,6 +23,7 @@ impl Outside {
                 | Outside::Delete(..)
                 | Outside::Migrate(..)
                 | Outside::Cancel(_)
+                | Outside::Recover(..)
         )
     }
 }
@@ -89,6 +90,8 @@ impl World {
                 let [heartbeat, freeze, failover] = [heartbeat, freeze, failover].map(seconds);
                 format!("timings heartbeat={heartbeat} freeze={freeze} failover={failover}")
             }
+            Outside::Storage(site, fault) => format!("{} {}", fault.name(), host(site)),
+            Outside::Recover(number, site) => format!("recover {} {}", vm(number), host(site)),
             Outside::Heal => "heal".to_owned(),
         }
     }

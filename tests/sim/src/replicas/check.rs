@@ -1,0 +1,333 @@
+//! The invariants of disks, checked against the true content of the files.
+//!
+//! ```text
+//!   at every acknowledgement, and     a replica that is recorded as in sync has every flushed write on its disk, and
+//!   every change of the record        every acknowledged write unless its host has rebooted since
+//!   at every start and migration      the guest finds every acknowledged write; after a cold start, every flushed one
+//!   at every deletion                 enough other replicas remain on live hosts
+//!   at the end                        a running VM has exactly its number of replicas, all in sync
+//! ```
+
+use std::collections::BTreeMap;
+
+use plasmavmc_core::replicas::Known;
+use plasmavmc_core::replicas::accept::accept;
+use plasmavmc_core::replicas::replica::PoolDisk;
+use plasmavmc_core::transaction::Transaction;
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_types::{Copies, CopyState, HostId, Incarnation, PauseCause, VmId};
+
+use super::BLOCKS;
+use super::io::{IoError, Request};
+use crate::host::{Run, Site};
+use crate::store::By;
+use crate::world::World;
+
+const NO_LOST_WRITE: &str = "no lost write";
+
+/// What the guest of one VM may find on its disks.
+#[derive(Debug, Clone)]
+pub struct Ledger {
+    /// The values of each block since its last flushed one.
+    history: [Vec<u64>; BLOCKS],
+    /// The index of the last acknowledged value in each history.
+    acknowledged: [usize; BLOCKS],
+    /// The newest incarnation that has read the disks.
+    incarnation: Option<Incarnation>,
+    read_at_start: Vec<u64>,
+    /// When the replica of a host was marked as surplus.
+    surplus_since_ms: BTreeMap<HostId, u64>,
+}
+
+impl Default for Ledger {
+    fn default() -> Self {
+        Self {
+            history: std::array::from_fn(|_| vec![0]),
+            acknowledged: [0; BLOCKS],
+            incarnation: None,
+            read_at_start: Vec::new(),
+            surplus_since_ms: BTreeMap::new(),
+        }
+    }
+}
+
+impl Ledger {
+    fn has_flushed(&self, data: &[u64; BLOCKS]) -> bool {
+        (0..BLOCKS).all(|block| self.history[block].contains(&data[block]))
+    }
+
+    fn has_acknowledged(&self, data: &[u64; BLOCKS]) -> bool {
+        (0..BLOCKS).all(|block| self.history[block][self.acknowledged[block]..].contains(&data[block]))
+    }
+
+    fn acknowledge(&mut self, block: usize, value: u64) {
+        self.acknowledged[block] = self.history[block]
+            .iter()
+            .rposition(|other| *other == value)
+            .unwrap_or(0);
+    }
+}
+
+fn in_sync(record: &Copies) -> Vec<HostId> {
+    let replicas = record
+        .copies
+        .iter()
+        .filter(|(_, replica)| replica.state == CopyState::In);
+    replicas.map(|(host, _)| *host).collect()
+}
+
+impl World {
+    fn ledger(&mut self, vm: VmId) -> &mut Ledger {
+        self.check.ledgers.entry(vm).or_default()
+    }
+
+    fn disk_violation(&mut self, rule: &'static str, site: usize, vm: VmId, text: &str) {
+        self.violated(
+            rule,
+            format!("{} on {}: {text}", self.vm_name(vm), self.sites[site].name),
+        );
+    }
+
+    fn is_superseded(&mut self, site: usize, vm: VmId) -> bool {
+        self.sites[site].living(vm).map(|qemu| qemu.incarnation) < self.ledger(vm).incarnation
+    }
+
+    pub(super) fn record_request(&mut self, site: usize, vm: VmId, request: Request) {
+        if let Request::Write { block, value } = request
+            && !self.is_superseded(site, vm)
+        {
+            self.ledger(vm).history[block].push(value);
+        }
+    }
+
+    pub(super) fn record_acknowledgement(&mut self, site: usize, vm: VmId, request: Request) {
+        if self.is_superseded(site, vm) {
+            // A write may have reached the new host before the failover.
+            if let Request::Write { value, .. } = request
+                && !self.ledger(vm).read_at_start.contains(&value)
+            {
+                self.disk_violation("one writer", site, vm, "a superseded QEMU acknowledges a write");
+            }
+            return;
+        }
+        let ledger = self.ledger(vm);
+        match request {
+            Request::Write { block, value } => ledger.acknowledge(block, value),
+            Request::Flush => {
+                for block in 0..BLOCKS {
+                    ledger.history[block].drain(..std::mem::take(&mut ledger.acknowledged[block]));
+                }
+            }
+        }
+        self.counts.acknowledged += 1;
+        self.check_in_sync(vm);
+    }
+
+    /// A guest boots, or arrives by migration, and relies from now on on what it reads.
+    pub fn check_disks_at_start(&mut self, site: usize, vm: VmId) {
+        let Some(file) = self.sites[site].storage.files.get(&vm).copied() else {
+            return;
+        };
+        if self.is_superseded(site, vm) {
+            return;
+        }
+        let incarnation = self.sites[site].living(vm).map(|qemu| qemu.incarnation);
+        let has_replicas = Known::of(self.store.newest(), vm).is_some();
+        let ledger = self.ledger(vm);
+        if !ledger.has_flushed(&file.cached) || has_replicas && !ledger.has_acknowledged(&file.cached) {
+            let text = format!("the guest reads {:?}, expected {ledger:?}", file.cached);
+            return self.disk_violation(NO_LOST_WRITE, site, vm, &text);
+        }
+        ledger.incarnation = incarnation;
+        ledger.read_at_start.extend(file.cached);
+        for block in 0..BLOCKS {
+            ledger.acknowledge(block, file.cached[block]);
+            ledger.history[block].truncate(ledger.acknowledged[block] + 1);
+        }
+    }
+
+    fn check_in_sync(&mut self, vm: VmId) {
+        let known = Known::of(self.store.newest(), vm).filter(|known| !known.is_deleted());
+        let (Some(known), Some(ledger)) = (known, self.check.ledgers.get(&vm)) else {
+            return;
+        };
+        let stale = self.sites.iter().find_map(|site| {
+            let replica = known.copy(site.host).filter(|replica| replica.state == CopyState::In)?;
+            let file = site
+                .storage
+                .files
+                .get(&vm)
+                .filter(|_| site.storage.disk() == PoolDisk::Known)?;
+            let has_cache = site.powered && replica.boot == Some(site.boot);
+            let is_stale = !ledger.has_flushed(&file.durable) || has_cache && !ledger.has_acknowledged(&file.cached);
+            is_stale.then(|| (site.index, format!("{file:?} counts as in sync, expected {ledger:?}")))
+        });
+        if let Some((site, text)) = stale {
+            self.disk_violation(NO_LOST_WRITE, site, vm, &text);
+        }
+    }
+
+    /// Checks a change of the replica record that has just been committed.
+    pub fn check_replica_record(&mut self, before: &ClusterView, by: By, vm: VmId, next: &Copies) {
+        self.log_replica_record(before, vm, next);
+        let Some(known) = Known::of(before, vm) else { return };
+        let (old, new) = (in_sync(&known.copies.value), in_sync(next));
+        self.counts.resyncs += u64::from(new.len() > old.len());
+        if let By::Keeper(site) = by
+            && old != new
+            && !known.is_open(self.sites[site].host)
+        {
+            self.disk_violation("I6", site, vm, "a fenced host has changed which replicas are in sync");
+        }
+        let boot = |record: &Copies| record.copies.get(&known.owner()).and_then(|replica| replica.boot);
+        let is_cold_start = next.live && boot(next) != boot(&known.copies.value);
+        if is_cold_start && !old.iter().any(|host| known.is_there(*host)) {
+            self.counts.cold_starts += 1;
+            self.ledger(vm).acknowledged = [0; BLOCKS];
+        }
+        let now_ms = self.now_ms;
+        for (host, _) in next.copies.iter().filter(|(_, replica)| replica.drop) {
+            self.ledger(vm).surplus_since_ms.entry(*host).or_insert(now_ms);
+        }
+        if let (By::Client, [host]) = (by, new.as_slice()) {
+            self.record_accepted_loss(self.site_of(*host), vm, &old);
+        }
+        self.check_in_sync(vm);
+    }
+
+    fn log_replica_record(&mut self, before: &ClusterView, vm: VmId, next: &Copies) {
+        let describe = |record: &Copies| {
+            let replicas = record.copies.iter().map(|(host, replica)| {
+                let surplus = if replica.drop { " surplus" } else { "" };
+                format!("{} {:?}{surplus}", self.host_name(*host), replica.state).to_lowercase()
+            });
+            format!(
+                "replicas of {}: {}",
+                self.vm_name(vm),
+                replicas.collect::<Vec<_>>().join(", ")
+            )
+        };
+        let text = describe(next);
+        if Known::of(before, vm).is_some_and(|known| describe(&known.copies.value) == text) {
+            self.detail(|| {
+                format!(
+                    "{text}; live {}, clean {}, moving {}",
+                    next.live,
+                    next.clean,
+                    next.moving.is_some()
+                )
+            });
+        } else {
+            self.fact(|| text);
+        }
+    }
+
+    /// An admin recovers a VM from an older replica, after making sure that the hosts with newer data are off.
+    pub fn recover_from_replica(&self, vm: VmId, site: usize) -> Option<Transaction> {
+        let view = self.broken_recovery_view();
+        let known = Known::of(&view, vm).filter(|known| !known.is_deleted())?;
+        let newer = in_sync(&known.copies.value);
+        let is_in_use = |site: &Site| site.powered && newer.contains(&site.host) || site.living(vm).is_some();
+        let here = &self.sites[site];
+        if self.sites.iter().any(is_in_use) || !here.is_up() || here.storage.disk() == PoolDisk::Replaced {
+            return None;
+        }
+        let id = known
+            .copy(here.host)
+            .and(here.storage.files.get(&vm))
+            .map(|file| file.id);
+        accept(&known, here.host, id)
+            .ok()
+            .map(|change| self.break_recovery(change))
+    }
+
+    fn record_accepted_loss(&mut self, site: usize, vm: VmId, newer: &[HostId]) {
+        self.counts.accepted_losses += 1;
+        for other in self.sites.iter_mut().filter(|other| newer.contains(&other.host)) {
+            other
+                .storage
+                .files
+                .entry(vm)
+                .and_modify(|file| file.must_be_kept = true);
+        }
+        let storage = &self.sites[site].storage;
+        let Some(file) = storage.files.get(&vm).copied() else {
+            return;
+        };
+        let mut history: [Vec<u64>; BLOCKS] =
+            std::array::from_fn(|block| vec![file.durable[block], file.cached[block]]);
+        for (block, value) in storage.exports.values().filter_map(|export| export.queued) {
+            history[block].push(value);
+        }
+        let ledger = self.ledger(vm);
+        ledger.history = history;
+        ledger.acknowledged = [1; BLOCKS];
+        if file.is_inconsistent {
+            self.disk_violation("consistent recovery", site, vm, "recovered from an unfinished sync");
+        }
+    }
+
+    pub(super) fn check_overwrite(&mut self, site: usize, vm: VmId) {
+        if self.sites[site]
+            .storage
+            .files
+            .get(&vm)
+            .is_some_and(|file| file.must_be_kept)
+        {
+            self.disk_violation(
+                "newer data is kept",
+                site,
+                vm,
+                "the newer replica is destroyed after a recovery",
+            );
+        }
+    }
+
+    /// A surplus replica must outlive a host that was already dead when it became surplus.
+    pub(super) fn check_deletion(&mut self, site: usize, known: &Known<'_>) {
+        let Some(spec) = known.spec().filter(|_| !known.is_deleted()) else {
+            return;
+        };
+        self.check_overwrite(site, known.vm);
+        let host = self.sites[site].host;
+        let since_ms = self.ledger(known.vm).surplus_since_ms.remove(&host);
+        let remaining = known.in_set_except(host).filter(|(other, _)| {
+            self.sites[self.site_of(*other)].powered || self.check.heartbeats.get(other).copied() >= since_ms
+        });
+        if remaining.count() < spec.copies as usize {
+            self.disk_violation(
+                "enough replicas",
+                site,
+                known.vm,
+                "a replica is deleted that is still needed",
+            );
+        }
+    }
+
+    /// Whether all up-to-date files of a VM were lost with replaced pools, so that it cannot start.
+    pub fn has_lost_disks(&self, vm: VmId) -> bool {
+        let Some(known) = Known::of(self.store.newest(), vm).filter(|known| !known.is_deleted()) else {
+            return false;
+        };
+        let has_files = |host: &HostId| self.sites[self.site_of(*host)].storage.files.contains_key(&vm);
+        self.sites.iter().any(|site| site.storage.was_replaced) && !in_sync(&known.copies.value).iter().any(has_files)
+    }
+
+    /// How the replicas of a VM differ from their desired state.
+    pub fn unsettled_replicas(&self, vm: VmId) -> Option<String> {
+        let known = Known::of(self.store.newest(), vm)?;
+        let site = &self.sites[self.site_of(known.owner())];
+        let graph = site.storage.graphs.get(&vm)?;
+        let replicas = &known.copies.value.copies;
+        let is_settled = match site.living(vm)?.run {
+            // After an error of its only disk, a guest waits for its admin.
+            Run::Paused(PauseCause::IoError) => graph.error != Some(IoError::Replica),
+            _ => {
+                let spec = known.spec()?;
+                let is_complete = spec.is_replicated() && replicas.len() == spec.copies as usize;
+                is_complete && !graph.is_halted && replicas.keys().all(|host| known.is_there(*host))
+            }
+        };
+        (!is_settled).then(|| format!("{} has the replicas {replicas:?} and {graph:?}", self.vm_name(vm)))
+    }
+}

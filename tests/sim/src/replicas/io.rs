@@ -1,0 +1,253 @@
+//! The I/O of a guest. A request succeeds when the local disk and all attached replicas have completed it. After an
+//! error, QEMU pauses the guest, and repeats the request when the guest is resumed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use plasmavmc_core::replicas::Known;
+use plasmavmc_types::{AttemptId, CopiesEpoch, PauseCause, VmId};
+
+use super::{BLOCKS, Bitmap};
+use crate::breaks::Break;
+use crate::host::Run;
+use crate::world::{Event, World};
+
+const REQUEST_INTERVAL_MS: (u64, u64) = (5, 700);
+
+/// The disks of one QEMU. They outlive the server.
+#[derive(Debug, Clone, Default)]
+pub(super) struct BlockGraph {
+    /// The attached replicas, by site.
+    pub links: BTreeMap<usize, Link>,
+    /// The blocks that each replica may lack, by its id.
+    pub dirty: BTreeMap<CopiesEpoch, Bitmap>,
+    /// The keeper has paused the guest to change the graph.
+    pub is_halted: bool,
+    pub error: Option<IoError>,
+    /// The request in flight, and the sites that have completed it.
+    request: Option<(Request, BTreeSet<usize>)>,
+}
+
+/// An NBD connection.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Link {
+    pub key: u64,
+    pub export: CopiesEpoch,
+    pub disks: Bitmap,
+    pub is_broken: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Request {
+    Write { block: usize, value: u64 },
+    Flush,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum IoError {
+    LocalDisk,
+    Replica,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Response {
+    Ok,
+    Error,
+    None,
+}
+
+impl World {
+    pub(super) fn graph(&mut self, site: usize, vm: VmId) -> &mut BlockGraph {
+        self.sites[site].storage.graphs.entry(vm).or_default()
+    }
+
+    pub fn has_io_error(&self, site: usize, vm: VmId) -> bool {
+        self.sites[site]
+            .storage
+            .graphs
+            .get(&vm)
+            .is_some_and(|graph| graph.error.is_some())
+    }
+
+    /// A new QEMU opens its local disks, if it has any. Returns false if they are missing.
+    pub fn open_disks(&mut self, site: usize, vm: VmId, attempt: AttemptId, is_incoming: bool) -> bool {
+        if !self.has_local_disks(vm) {
+            return true;
+        }
+        *self.graph(site, vm) = BlockGraph::default();
+        let view = self.store.at(self.sites[site].applied).view.clone();
+        if let Some(known) = Known::of(&view, vm).filter(|_| is_incoming) {
+            self.track_in_sync_replicas(site, &known);
+        }
+        self.after(1, Event::GuestIo { site, vm, attempt });
+        self.sites[site].storage.files.contains_key(&vm)
+    }
+
+    pub(super) fn track_in_sync_replicas(&mut self, site: usize, known: &Known<'_>) {
+        let replicas = known.in_set_except(self.sites[site].host);
+        self.graph(site, known.vm)
+            .dirty
+            .extend(replicas.map(|(_, replica)| (replica.id, 0)));
+    }
+
+    pub fn guest_io(&mut self, site: usize, vm: VmId, attempt: AttemptId) {
+        if self.sites[site].living(vm).is_none_or(|qemu| qemu.attempt != attempt) {
+            return;
+        }
+        let interval_ms = self.rng.within(REQUEST_INTERVAL_MS);
+        self.after(interval_ms, Event::GuestIo { site, vm, attempt });
+        // A user or a thaw can resume a guest that the keeper has paused.
+        if !self.sites[site].executes(vm) || self.graph(site, vm).is_halted && !self.rng.percent(30) {
+            return;
+        }
+        self.graph(site, vm).error = None;
+        if self.graph(site, vm).request.is_none() && self.now_ms < self.setup.guests_idle_from_ms {
+            let request = if self.rng.percent(20) {
+                Request::Flush
+            } else {
+                Request::Write {
+                    block: self.rng.index(BLOCKS),
+                    value: self.store.number(),
+                }
+            };
+            self.record_request(site, vm, request);
+            self.graph(site, vm).request = Some((request, BTreeSet::new()));
+        }
+        self.advance_request(site, vm, 25);
+    }
+
+    /// Completes the request in flight. Returns false if it fails or hangs.
+    pub(super) fn drain(&mut self, site: usize, vm: VmId) -> bool {
+        if !self.has_io_error(site, vm) {
+            self.advance_request(site, vm, 0);
+        }
+        self.graph(site, vm).request.is_none()
+    }
+
+    fn advance_request(&mut self, site: usize, vm: VmId, slow_percent: u64) {
+        let graph = self.graph(site, vm);
+        let Some((request, mut completed)) = graph.request.take() else {
+            return;
+        };
+        let blocks = match request {
+            Request::Write { block, .. } => 1 << block,
+            Request::Flush => 0,
+        };
+        graph.dirty.values_mut().for_each(|dirty| *dirty |= blocks);
+        let replicas = graph.links.iter().filter(|(_, link)| link.disks & blocks == blocks);
+        let targets: Vec<usize> = replicas.map(|(to, _)| *to).chain([site]).collect();
+        for &to in &targets {
+            if completed.contains(&to) || self.rng.percent(slow_percent) {
+                continue;
+            }
+            match self.submit(site, to, vm, request) {
+                Response::Ok => drop(completed.insert(to)),
+                Response::Error => return self.fail_request(site, to, vm, request),
+                Response::None => {}
+            }
+        }
+        if targets.iter().all(|to| completed.contains(to)) {
+            self.record_acknowledgement(site, vm, request);
+        } else {
+            self.graph(site, vm).request = Some((request, completed));
+        }
+    }
+
+    fn fail_request(&mut self, site: usize, at: usize, vm: VmId, request: Request) {
+        let blames_replicas = self.breaks(Break::ErrorDropsReplica);
+        let graph = self.graph(site, vm);
+        graph.request = Some((request, BTreeSet::new()));
+        graph.error = Some(if at == site && !blames_replicas {
+            IoError::LocalDisk
+        } else {
+            IoError::Replica
+        });
+        graph
+            .links
+            .values_mut()
+            .for_each(|link| link.is_broken |= blames_replicas);
+        if let Some(qemu) = self.sites[site]
+            .qemus
+            .get_mut(&vm)
+            .filter(|qemu| qemu.run == Run::Running)
+        {
+            qemu.run = Run::Paused(PauseCause::IoError);
+        }
+        self.trace_replicas(site, vm, || format!("I/O error on site {at}"));
+        self.look_soon(site, 1);
+    }
+
+    /// The response of the export with this key to a probe.
+    pub(super) fn probe(&self, from: usize, to: usize, key: u64) -> Response {
+        let target = &self.sites[to];
+        if !target.powered || target.paused || !self.connected(from, to) {
+            return Response::None;
+        }
+        match target.storage.exports.get(&key) {
+            Some(export) if export.is_stalled => Response::None,
+            Some(_) => Response::Ok,
+            None => Response::Error,
+        }
+    }
+
+    /// Sends a request to the local disk or to an attached replica.
+    fn submit(&mut self, site: usize, to: usize, vm: VmId, request: Request) -> Response {
+        let Some(mut link) = self.graph(site, vm).links.get(&to).copied() else {
+            return self.execute(site, vm, request);
+        };
+        let response = if link.is_broken {
+            Response::Error
+        } else {
+            self.send_to_export(site, to, vm, link.key, request)
+        };
+        link.is_broken = response == Response::Error;
+        self.graph(site, vm).links.insert(to, link);
+        response
+    }
+
+    pub(super) fn send_to_export(&mut self, site: usize, to: usize, vm: VmId, key: u64, request: Request) -> Response {
+        let response = self.probe(site, to, key);
+        if response == Response::Ok {
+            return self.execute(to, vm, request);
+        }
+        if let Request::Write { block, value } = request
+            && self.carries(site, to)
+            && let Some(export) = self.sites[to]
+                .storage
+                .exports
+                .get_mut(&key)
+                .filter(|export| export.is_stalled)
+        {
+            export.queued = Some((block, value));
+        }
+        response
+    }
+
+    fn execute(&mut self, site: usize, vm: VmId, request: Request) -> Response {
+        let storage = &mut self.sites[site].storage;
+        let Some(file) = storage.files.get_mut(&vm).filter(|_| !storage.is_failing) else {
+            return Response::Error;
+        };
+        match request {
+            Request::Write { block, value } => file.cached[block] = value,
+            Request::Flush => file.durable = file.cached,
+        }
+        Response::Ok
+    }
+
+    /// Flushes the local disks and all attached replicas. Returns whether all succeeded.
+    pub(super) fn flush_all(&mut self, site: usize, vm: VmId) -> bool {
+        let targets: Vec<usize> = self.graph(site, vm).links.keys().copied().chain([site]).collect();
+        self.drain(site, vm)
+            && targets
+                .into_iter()
+                .all(|to| self.submit(site, to, vm, Request::Flush) == Response::Ok)
+    }
+
+    /// QEMU flushes its disks before it completes a migration.
+    pub fn flush_for_migration(&mut self, site: usize, vm: VmId) -> bool {
+        if self.breaks(Break::MoveWithoutFlush) {
+            return self.drain(site, vm);
+        }
+        !self.has_local_disks(vm) || self.flush_all(site, vm)
+    }
+}

@@ -1,0 +1,29 @@
+//! Local and replicated disks: files with page caches, NBD exports, QEMU's block graph, and the keepers.
+//!
+//! ```text
+//!   storage   the local pool of a host, and how it fails
+//!   io        the guest writes and flushes; QEMU sends each request to its disk and all attached replicas
+//!   keeper    the keeper's loop, and its handshakes with the VM loop and with other hosts
+//!   primary   the keeper beside a running QEMU: attaches, syncs and detaches replicas
+//!   check     which data each replica must have
+//!   breaks    disabled rules
+//! ```
+//! The decisions come from [`plasmavmc_core::replicas`]. The rest models `plasmavmc_disks::replicas`.
+
+mod breaks;
+mod check;
+mod io;
+mod keeper;
+mod primary;
+mod storage;
+
+pub use check::Ledger;
+pub use keeper::{Keeper, StartApproval};
+pub use storage::{Storage, StorageFault};
+
+/// Every VM has two disks of two blocks each.
+const BLOCKS: usize = 4;
+/// A set of blocks, one bit each.
+type Bitmap = u8;
+const FIRST_DISK: Bitmap = 0b0011;
+const ALL_DISKS: Bitmap = 0b1111;

@@ -1,0 +1,438 @@
+//! The keeper beside a running QEMU. After any failed change of the block graph, all replicas leave and sync again.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use plasmavmc_core::replicas::owner::{self, Action, Guest, JoinStep};
+use plasmavmc_core::replicas::{Known, record};
+use plasmavmc_types::{AttemptId, CopiesEpoch, CopyState, Exit, HaPolicy, HostId, PauseCause};
+
+use super::io::{BlockGraph, IoError, Link, Request, Response};
+use super::keeper::{AfterCommit, OpenRequest, Step};
+use super::{ALL_DISKS, BLOCKS, FIRST_DISK};
+use crate::breaks::Break;
+use crate::host::{Qemu, Run};
+
+const REPLICA_TIMEOUT_MS: u64 = 2000;
+const RETRY_INTERVAL_MS: u64 = 1200;
+const FLUSH_INTERVAL_MS: u64 = 30_000;
+
+/// What a keeper knows about its QEMU.
+#[derive(Debug, Clone)]
+pub(super) struct Primary {
+    pub attempt: AttemptId,
+    /// When each attached replica last responded. `None`: it is not attached to all disks.
+    members: BTreeMap<HostId, Option<u64>>,
+    resync: Option<Resync>,
+    backoff_until_ms: BTreeMap<HostId, u64>,
+    is_torn: bool,
+    has_quit: bool,
+    retry_io_at_ms: Option<u64>,
+    flush_at_ms: u64,
+}
+
+/// A replica on its way into the block graph.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Resync {
+    join: owner::Join,
+    id: CopiesEpoch,
+    key: u64,
+    is_full: bool,
+    deadline_ms: u64,
+    /// The keeper adds it to the graph, and does nothing else meanwhile.
+    is_attaching: bool,
+}
+
+impl Step<'_> {
+    fn graph(&mut self) -> &mut BlockGraph {
+        self.world.graph(self.site, self.vm)
+    }
+
+    /// Whether the guest can be paused for a change.
+    pub fn is_steady(&self, qemu: &Qemu) -> bool {
+        matches!(qemu.run, Run::Running | Run::Paused(PauseCause::Asked)) && !qemu.stopped && !qemu.freeze_mark
+    }
+
+    pub fn with_qemu(&mut self, known: &Known<'_>, qemu: &Qemu) -> bool {
+        let mut primary = match self.keeper.primary.take() {
+            Some(primary) => primary,
+            None if qemu.stopped => return false,
+            None => self.adopt(known, qemu),
+        };
+        let has_acted = match primary.resync.filter(|resync| resync.is_attaching) {
+            Some(resync) => self.attach(&mut primary, resync, qemu),
+            None => self.advance_resync(&mut primary, known, qemu) | self.act(&mut primary, known, qemu),
+        };
+        self.keeper.primary = Some(primary);
+        has_acted
+    }
+
+    /// Reads the block graph of a QEMU that was just started, or that an earlier server has left.
+    fn adopt(&mut self, known: &Known<'_>, qemu: &Qemu) -> Primary {
+        let now_ms = self.world.now_ms;
+        let links = self.graph().links.clone();
+        let host_of = |site: &usize| self.world.sites[*site].host;
+        let is_torn = links.iter().any(|(site, link)| {
+            link.disks != ALL_DISKS
+                || known
+                    .copy(host_of(site))
+                    .is_none_or(|replica| replica.export != link.export)
+        });
+        let members = links
+            .keys()
+            .filter(|_| !is_torn)
+            .map(|site| (host_of(site), Some(now_ms)))
+            .collect();
+        if !known.copies.value.live {
+            self.world.track_in_sync_replicas(self.site, known);
+        }
+        Primary {
+            attempt: qemu.attempt,
+            members,
+            resync: None,
+            backoff_until_ms: BTreeMap::new(),
+            is_torn,
+            has_quit: false,
+            retry_io_at_ms: Some(now_ms),
+            flush_at_ms: now_ms + FLUSH_INTERVAL_MS,
+        }
+    }
+
+    /// Probes an attached replica, and cuts its connection if it is lost. Returns whether it is healthy.
+    fn watch(&mut self, host: HostId, last_response_ms: &mut u64) -> bool {
+        let to = self.world.site_of(host);
+        let Some(mut link) = self.graph().links.get(&to).copied() else {
+            return false;
+        };
+        match self.world.probe(self.site, to, link.key) {
+            _ if self.world.breaks(Break::NoProbes) => {}
+            Response::Ok => *last_response_ms = self.world.now_ms,
+            Response::Error => link.is_broken = true,
+            Response::None => link.is_broken |= self.world.now_ms > *last_response_ms + REPLICA_TIMEOUT_MS,
+        }
+        self.graph().links.insert(to, link);
+        if link.is_broken && self.world.breaks(Break::QemuFirstOut) {
+            self.graph().links.remove(&to);
+        }
+        !link.is_broken
+    }
+
+    fn observe(&mut self, primary: &mut Primary, known: &Known<'_>, qemu: &Qemu) -> owner::Qemu {
+        let mut replicas = BTreeMap::new();
+        if self.world.breaks(Break::StartKeepsSet) {
+            let healthy = owner::Replica {
+                is_whole: true,
+                is_well: true,
+            };
+            replicas.extend(known.in_set_except(self.host).map(|(host, _)| (host, healthy)));
+        }
+        for (host, last_response_ms) in &mut primary.members {
+            let is_well = last_response_ms.as_mut().is_some_and(|last| self.watch(*host, last));
+            replicas.insert(
+                *host,
+                owner::Replica {
+                    is_whole: last_response_ms.is_some(),
+                    is_well,
+                },
+            );
+        }
+        let is_stalled = qemu.run == Run::Paused(PauseCause::IoError);
+        let has_failed_disk = is_stalled && self.graph().error == Some(IoError::LocalDisk);
+        let retries =
+            is_stalled && !has_failed_disk && primary.retry_io_at_ms.is_some_and(|at| at <= self.world.now_ms);
+        let guest = match qemu.run {
+            Run::Shutdown => Guest::Off,
+            _ if retries || primary.is_torn || self.graph().is_halted => Guest::Stopped,
+            _ => Guest::Running,
+        };
+        let server = self.world.sites[self.site].server.as_ref();
+        let has_lease =
+            server.is_some_and(|server| server.contact.rights.lease_left_ms(self.world.local_ms(self.site)) > 0);
+        owner::Qemu {
+            guest,
+            is_frozen: (qemu.stopped || qemu.freeze_mark) && !has_lease,
+            has_failed_disk: has_failed_disk && known.spec().is_some_and(|spec| spec.ha != HaPolicy::Off),
+            replicas,
+            join: primary.resync.map(|resync| resync.join),
+        }
+    }
+
+    fn act(&mut self, primary: &mut Primary, known: &Known<'_>, qemu: &Qemu) -> bool {
+        let observed = self.observe(primary, known, qemu);
+        primary
+            .backoff_until_ms
+            .retain(|_, until_ms| *until_ms > self.world.now_ms);
+        let is_unfit = |host: &HostId| !self.is_steady(qemu) || primary.backoff_until_ms.contains_key(host);
+        let unfit: BTreeSet<HostId> = known.copies.value.copies.keys().copied().filter(is_unfit).collect();
+        let Some(action) = self.decide(known, Some(&observed), &unfit) else {
+            return !observed.is_frozen && self.maintain(primary, known, qemu);
+        };
+        match action {
+            Action::Commit(change) | Action::Start(change) => return self.commit(*change, AfterCommit::Nothing),
+            Action::Copy {
+                commit,
+                to,
+                export,
+                full,
+            } => {
+                let target = self.world.site_of(to);
+                if !self.world.sites[target].is_up() || !self.world.connected(self.site, target) {
+                    primary
+                        .backoff_until_ms
+                        .insert(to, self.world.now_ms + RETRY_INTERVAL_MS);
+                    return false;
+                }
+                let resync = self.new_resync(known, to, export, full);
+                return self.commit(*commit, AfterCommit::Sync(resync));
+            }
+            Action::Kill => self.world.kill_qemu(self.site, self.vm, Exit::Killed),
+            _ if qemu.stopped => self.tear(primary),
+            Action::Attach(host) => {
+                let export = known
+                    .copy(host)
+                    .map_or(known.copies.value.epoch, |replica| replica.export);
+                let resync = Resync {
+                    is_attaching: true,
+                    ..self.new_resync(known, host, export, false)
+                };
+                primary.members.insert(host, None);
+                primary.resync = Some(self.request_export(resync));
+            }
+            Action::Finish(host) => {
+                primary.members.insert(host, None);
+                primary.resync = primary.resync.map(|resync| Resync {
+                    is_attaching: true,
+                    ..resync
+                });
+            }
+            Action::Flush(host) => self.flush_joined(primary, known, host),
+            Action::Detach(_) => self.detach(primary, known),
+            Action::Continue => self.resume(primary, known),
+            Action::Quit if primary.has_quit => return false,
+            Action::Quit => {
+                primary.has_quit = true;
+                let is_flushed = self.world.breaks(Break::QuitWithoutFlush) || self.flush(known);
+                self.keeper.flushed_at = is_flushed.then_some(known.copies.value.epoch);
+            }
+        }
+        self.world.trace_replicas(self.site, self.vm, || format!("{action:?}"));
+        true
+    }
+
+    fn maintain(&mut self, primary: &mut Primary, known: &Known<'_>, qemu: &Qemu) -> bool {
+        if known.copies.value.moving.is_some() {
+            return false;
+        }
+        let migrate = known.ready_to_migrate().filter(|_| primary.resync.is_none());
+        if let Some(change) = migrate.or_else(|| record::remove(known).filter(|_| primary.members.is_empty())) {
+            return self.commit(change, AfterCommit::Nothing);
+        }
+        if primary.flush_at_ms <= self.world.now_ms && !qemu.stopped && !self.world.breaks(Break::NoProbes) {
+            primary.flush_at_ms = self.world.now_ms + FLUSH_INTERVAL_MS;
+            self.flush(known);
+        }
+        false
+    }
+
+    fn new_resync(&mut self, known: &Known<'_>, to: HostId, export: CopiesEpoch, is_full: bool) -> Resync {
+        let replica = known.copy(to);
+        let ignores_reboot = self.world.breaks(Break::NotedAnyBoot) && replica.is_some_and(|replica| !replica.full);
+        Resync {
+            join: owner::Join {
+                to,
+                export,
+                step: JoinStep::Copying,
+            },
+            id: replica.map_or(export, |replica| replica.id),
+            key: self.world.store.number(),
+            is_full: is_full && !ignores_reboot,
+            deadline_ms: 0,
+            is_attaching: false,
+        }
+    }
+
+    pub fn start_resync(&mut self, resync: Resync) {
+        if resync.is_full {
+            self.graph().dirty.insert(resync.id, ALL_DISKS);
+        } else if self.world.breaks(Break::NotedAnyQemu) {
+            self.graph().dirty.entry(resync.id).or_default();
+        }
+        let resync = self.request_export(resync);
+        if let Some(primary) = &mut self.keeper.primary {
+            primary.resync = Some(resync);
+        }
+    }
+
+    fn request_export(&mut self, resync: Resync) -> Resync {
+        let to = self.world.site_of(resync.join.to);
+        if self.world.carries(self.site, to)
+            && let Some(server) = &mut self.world.sites[to].server
+        {
+            let request = OpenRequest {
+                export: resync.join.export,
+                key: resync.key,
+                revision: self.view.revision,
+            };
+            server.keepers.entry(self.vm).or_default().open_request = Some(request);
+            self.world.look_soon(to, 1);
+        }
+        Resync {
+            deadline_ms: self.world.now_ms + REPLICA_TIMEOUT_MS,
+            ..resync
+        }
+    }
+
+    /// Copies one block in the background, or ends a resync that has failed or is obsolete.
+    fn advance_resync(&mut self, primary: &mut Primary, known: &Known<'_>, qemu: &Qemu) -> bool {
+        primary.resync.take_if(|resync| !resync.join.is_current(known));
+        let Some(resync) = primary
+            .resync
+            .as_mut()
+            .filter(|resync| resync.join.step == JoinStep::Copying)
+        else {
+            return false;
+        };
+        match if qemu.stopped {
+            None
+        } else {
+            self.copy_blocks(resync, 1)
+        } {
+            Some(0 | 1) => resync.join.step = JoinStep::Nearly,
+            Some(_) => resync.deadline_ms = self.world.now_ms + REPLICA_TIMEOUT_MS,
+            None if self.world.now_ms < resync.deadline_ms => return false,
+            None => self.abort_resync(primary),
+        }
+        true
+    }
+
+    fn abort_resync(&mut self, primary: &mut Primary) {
+        if let Some(resync) = primary.resync.take() {
+            primary
+                .backoff_until_ms
+                .insert(resync.join.to, self.world.now_ms + RETRY_INTERVAL_MS);
+        }
+    }
+
+    /// Copies up to `limit` dirty blocks. Returns how many remain, or `None` after a failure.
+    fn copy_blocks(&mut self, resync: &Resync, limit: usize) -> Option<u32> {
+        let (site, vm) = (self.site, self.vm);
+        let to = self.world.site_of(resync.join.to);
+        let storage = &self.world.sites[site].storage;
+        let source = *storage.files.get(&vm)?;
+        if storage.is_failing || self.world.probe(site, to, resync.key) != Response::Ok {
+            return None;
+        }
+        let dirty = *self.graph().dirty.get(&resync.id)?;
+        for block in (0..BLOCKS).filter(|block| dirty >> block & 1 == 1).take(limit) {
+            let write = Request::Write {
+                block,
+                value: source.cached[block],
+            };
+            if self.world.send_to_export(site, to, vm, resync.key, write) != Response::Ok {
+                return None;
+            }
+            self.world.check_overwrite(to, vm);
+            self.world.sites[to].storage.files.get_mut(&vm)?.is_inconsistent = true;
+            *self.graph().dirty.get_mut(&resync.id)? &= !(1 << block);
+        }
+        Some(self.graph().dirty.get(&resync.id)?.count_ones())
+    }
+
+    /// Pauses the guest, copies the rest, and adds the replica to one disk per call.
+    fn attach(&mut self, primary: &mut Primary, mut resync: Resync, qemu: &Qemu) -> bool {
+        let to = self.world.site_of(resync.join.to);
+        let is_second_disk = self.graph().links.get(&to).is_some_and(|link| link.key == resync.key);
+        if self.world.probe(self.site, to, resync.key) != Response::Ok && self.world.now_ms < resync.deadline_ms {
+            return false;
+        }
+        let mut link = Link {
+            key: resync.key,
+            export: resync.join.export,
+            disks: FIRST_DISK,
+            is_broken: false,
+        };
+        let succeeds = if qemu.stopped || self.world.fails() {
+            is_second_disk && self.world.breaks(Break::OneDisk)
+        } else if is_second_disk {
+            link.disks = ALL_DISKS;
+            self.graph().dirty.get(&resync.id) == Some(&0) || self.world.breaks(Break::GateOpen)
+        } else {
+            self.graph().is_halted |= qemu.run == Run::Running;
+            self.world.drain(self.site, self.vm) && self.copy_blocks(&resync, BLOCKS).is_some()
+        };
+        if !succeeds {
+            self.tear(primary);
+            return true;
+        }
+        self.graph().links.insert(to, link);
+        if is_second_disk {
+            primary.members.insert(resync.join.to, Some(self.world.now_ms));
+            resync.is_attaching = false;
+            resync.join.step = JoinStep::Written;
+            primary.resync = Some(resync);
+            if let Some(file) = self.world.sites[to].storage.files.get_mut(&self.vm) {
+                file.is_inconsistent = false;
+            }
+        }
+        true
+    }
+
+    fn tear(&mut self, primary: &mut Primary) {
+        primary.is_torn = true;
+        primary.members.values_mut().for_each(|member| *member = None);
+        self.abort_resync(primary);
+    }
+
+    /// Flushes all members. Only this clears the dirty bitmap of an attached replica.
+    fn flush(&mut self, known: &Known<'_>) -> bool {
+        let is_flushed = self.world.flush_all(self.site, self.vm);
+        for (host, replica) in known.copies.value.copies.iter().filter(|_| is_flushed) {
+            let site = self.world.site_of(*host);
+            if self
+                .graph()
+                .links
+                .get(&site)
+                .is_some_and(|link| link.disks == ALL_DISKS)
+            {
+                self.graph().dirty.insert(replica.id, 0);
+            }
+        }
+        is_flushed
+    }
+
+    fn flush_joined(&mut self, primary: &mut Primary, known: &Known<'_>, host: HostId) {
+        let reboots = !self.world.sites[self.world.site_of(host)].powered;
+        let is_skipped = self.world.breaks(Break::NoFlush) || reboots && self.world.breaks(Break::FlushAnyBoot);
+        match &mut primary.resync {
+            Some(resync) if is_skipped || self.flush(known) => resync.join.step = JoinStep::Flushed,
+            _ => self.tear(primary),
+        }
+    }
+
+    /// Takes all replicas out of the graph that the record does not list as in sync.
+    fn detach(&mut self, primary: &mut Primary, known: &Known<'_>) {
+        self.abort_resync(primary);
+        primary
+            .members
+            .retain(|host, _| known.copy(*host).is_some_and(|replica| replica.state == CopyState::In));
+        let staying: Vec<usize> = primary.members.keys().map(|host| self.world.site_of(*host)).collect();
+        self.graph().links.retain(|site, _| staying.contains(site));
+        self.graph().is_halted = true;
+        primary.is_torn = false;
+        primary.retry_io_at_ms = Some(self.world.now_ms);
+    }
+
+    fn resume(&mut self, primary: &mut Primary, known: &Known<'_>) {
+        if primary.is_torn {
+            self.detach(primary, known);
+        }
+        self.graph().is_halted = false;
+        self.graph().error = None;
+        if let Some(qemu) = self.world.sites[self.site].qemus.get_mut(&self.vm)
+            && qemu.run == Run::Paused(PauseCause::IoError)
+        {
+            qemu.run = Run::Running;
+        }
+        let has_replicas = !primary.members.is_empty() || primary.resync.is_some();
+        primary.retry_io_at_ms = has_replicas.then_some(self.world.now_ms + RETRY_INTERVAL_MS);
+    }
+}

@@ -1,0 +1,203 @@
+//! The local pool of a host, and its faults.
+
+use std::collections::BTreeMap;
+
+use plasmavmc_core::replicas::replica::{PoolDisk, is_trusted};
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_types::{CopiesEpoch, VmId};
+
+use super::BLOCKS;
+use super::io::BlockGraph;
+use crate::breaks::Break;
+use crate::world::outside::Outside;
+use crate::world::{Event, World};
+
+/// The disks of one VM on one host. Each write has a value of its own.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct File {
+    pub id: CopiesEpoch,
+    pub cached: [u64; BLOCKS],
+    /// What survives a power failure.
+    pub durable: [u64; BLOCKS],
+    /// A sync has started and not finished.
+    pub is_inconsistent: bool,
+    /// It has writes that an admin gave up by recovering from an older replica.
+    pub must_be_kept: bool,
+}
+
+impl File {
+    pub fn empty(id: CopiesEpoch) -> Self {
+        Self {
+            id,
+            cached: [0; BLOCKS],
+            durable: [0; BLOCKS],
+            is_inconsistent: false,
+            must_be_kept: false,
+        }
+    }
+}
+
+/// An NBD server for a replica. It outlives the server of its host.
+#[derive(Debug, Clone)]
+pub(super) struct Export {
+    pub vm: VmId,
+    pub number: CopiesEpoch,
+    pub is_stalled: bool,
+    /// The block and value of a write that arrived during the stall.
+    pub queued: Option<(usize, u64)>,
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct Storage {
+    pub(super) files: BTreeMap<VmId, File>,
+    /// By the key that QEMU needs to connect.
+    pub(super) exports: BTreeMap<u64, Export>,
+    pub(super) graphs: BTreeMap<VmId, BlockGraph>,
+    /// The disk returns I/O errors.
+    pub(super) is_failing: bool,
+    pub(super) was_replaced: bool,
+    /// The pool's stamp on the disk, and in the store.
+    stamp: u64,
+    stored_stamp: u64,
+    backup: Option<(u64, BTreeMap<VmId, File>)>,
+}
+
+impl Storage {
+    pub(super) fn disk(&self) -> PoolDisk {
+        PoolDisk::of(self.stamp, self.stored_stamp)
+    }
+
+    fn raise_stamp(&mut self) {
+        self.stored_stamp += 1;
+        self.stamp = self.stored_stamp;
+    }
+
+    pub fn create_disks(&mut self, vm: VmId) {
+        self.files.entry(vm).or_insert(File::empty(CopiesEpoch::from_raw(0)));
+    }
+
+    pub fn close_exports(&mut self, vm: VmId) {
+        self.exports.retain(|_, export| export.vm != vm);
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StorageFault {
+    FailDisk,
+    StallExports,
+    KillExports,
+    /// Ends disk errors and stalls.
+    Repair,
+    BackUpPool,
+    /// Restores the pool of a host that is off from its backup. Without a backup, the pool is empty.
+    ReplacePool,
+}
+
+impl StorageFault {
+    const NAMES: [(Self, &str); 6] = [
+        (Self::FailDisk, "fail-disk"),
+        (Self::StallExports, "stall-exports"),
+        (Self::KillExports, "kill-exports"),
+        (Self::Repair, "repair-storage"),
+        (Self::BackUpPool, "back-up-pool"),
+        (Self::ReplacePool, "replace-pool"),
+    ];
+
+    pub fn named(word: &str) -> Option<Self> {
+        Self::NAMES
+            .iter()
+            .find(|(_, name)| *name == word)
+            .map(|(fault, _)| *fault)
+    }
+
+    pub fn name(self) -> &'static str {
+        Self::NAMES
+            .iter()
+            .find(|(fault, _)| *fault == self)
+            .map_or("", |(_, name)| name)
+    }
+}
+
+impl World {
+    pub fn storage_fault(&mut self, site: usize, fault: StorageFault) {
+        let is_on = self.sites[site].powered;
+        let storage = &mut self.sites[site].storage;
+        match fault {
+            StorageFault::FailDisk => storage.is_failing = true,
+            StorageFault::StallExports => storage.exports.values_mut().for_each(|export| export.is_stalled = true),
+            StorageFault::KillExports => storage.exports.clear(),
+            StorageFault::Repair => {
+                storage.is_failing = false;
+                for export in storage.exports.values_mut() {
+                    export.is_stalled = false;
+                    if let (Some((block, value)), Some(file)) =
+                        (export.queued.take(), storage.files.get_mut(&export.vm))
+                    {
+                        file.cached[block] = value;
+                    }
+                }
+            }
+            // The daemon detects only backups that are older than its last stamp.
+            StorageFault::BackUpPool if is_on && storage.disk() == PoolDisk::Known => {
+                let mut files = storage.files.clone();
+                files.values_mut().for_each(|file| file.cached = file.durable);
+                storage.backup = Some((storage.stamp, files));
+                storage.raise_stamp();
+            }
+            StorageFault::ReplacePool if !is_on => {
+                (storage.stamp, storage.files) = storage.backup.take().unwrap_or_default();
+                storage.was_replaced = true;
+            }
+            StorageFault::BackUpPool | StorageFault::ReplacePool => {}
+        }
+    }
+
+    /// After a power failure, any subset of the unflushed writes is on the disk.
+    pub fn lose_page_cache(&mut self, site: usize) {
+        if !self.breaks(Break::Reconnect) {
+            self.sites[site].storage.exports.clear();
+        }
+        for file in self.sites[site].storage.files.values_mut() {
+            for block in (0..BLOCKS).filter(|_| self.rng.percent(25)) {
+                file.durable[block] = file.cached[block];
+            }
+            file.cached = file.durable;
+        }
+    }
+
+    /// Fails for a replaced pool as long as a record relies on its content.
+    pub(super) fn raise_stamp(&mut self, site: usize, view: &ClusterView) -> bool {
+        let here = &mut self.sites[site];
+        let mut replicas = view
+            .vms
+            .values()
+            .filter_map(|vm| vm.copies.as_ref()?.value.copies.get(&here.host));
+        let is_allowed = here.storage.disk() == PoolDisk::Known || !replicas.any(is_trusted);
+        if is_allowed {
+            here.storage.raise_stamp();
+        }
+        is_allowed
+    }
+
+    /// Sometimes makes a host of this VM fail right now. Faults at random times rarely hit between two steps of a keeper.
+    pub(super) fn maybe_interrupt(&mut self, vm: VmId) {
+        if self.healed || !self.rng.percent(self.setup.interrupt_percent) {
+            return;
+        }
+        let hosts = self.sites.iter().filter(|site| site.storage.files.contains_key(&vm));
+        let hosts: Vec<usize> = hosts.map(|site| site.index).collect();
+        let Some(&site) = self.rng.pick(&hosts) else { return };
+        let repair = Outside::Storage(site, StorageFault::Repair);
+        let (fault, repair) = match self.rng.below(6) {
+            0 | 1 => (Outside::PowerOff(site), Outside::PowerOn(site, 500)),
+            2 => (Outside::KillServer(site), Outside::StartServer(site)),
+            3 => (Outside::Cut(site), Outside::Join(site)),
+            4 => (Outside::Storage(site, StorageFault::StallExports), repair),
+            _ => (Outside::Storage(site, StorageFault::KillExports), repair),
+        };
+        let delay_ms = self.rng.within((0, 60));
+        let duration_ms = self.rng.within((100, 9000));
+        self.after(delay_ms, Event::Outside(fault));
+        self.after(delay_ms + duration_ms, Event::Outside(repair));
+    }
+}
