@@ -1,9 +1,9 @@
 #!/bin/sh
-# Installs PlasmaVMC from this directory, or removes it. Like the Debian package, it never touches a VM that runs, and
-# never a disk.
+# Installs PlasmaVMC from this directory, or removes it. Like the Debian package, it never touches running VMs
+# or disks.
 #
 #   ./install.sh             install or upgrade
-#   ./install.sh --remove    remove the programs; settings, state and disks stay
+#   ./install.sh --remove    remove the programs; keep configuration, state and disks
 set -eu
 
 here=$(cd "$(dirname "$0")" && pwd)
@@ -25,9 +25,9 @@ before=
         etc/*) [ ! -e "$root/$file" ] || continue ;;
     esac
     mkdir -p "$root/$(dirname "$file")"
-    # Beside, then renamed over: a program that runs keeps the file it runs from.
+    # Copy, then rename, so that running programs keep their executable.
     cp -p "$here/files/$file" "$root/$file.new"
     mv -f "$root/$file.new" "$root/$file"
 done
 [ -n "$root" ] || "$here/scripts/postinst" configure "$before"
-command -v qemu-system-x86_64 >/dev/null || echo "install QEMU as well: qemu-system-x86_64 is not there"
+command -v qemu-system-x86_64 >/dev/null || echo "qemu-system-x86_64 not found: install QEMU"

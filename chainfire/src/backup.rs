@@ -11,7 +11,7 @@ pub enum BackupError {
     Snapshot(#[from] SnapshotError),
     #[error(transparent)]
     Directory(#[from] DirectoryError),
-    #[error("{directory} holds a store already: restore into an empty directory")]
+    #[error("{directory} already contains a store: restore into an empty directory")]
     NotEmpty { directory: PathBuf },
     #[error("cannot restore: {reason}")]
     Restore { reason: String },

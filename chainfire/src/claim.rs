@@ -28,7 +28,7 @@ pub struct Claim {
 pub enum ClaimError {
     #[error(transparent)]
     Io(#[from] io::Error),
-    #[error("it is in use by another process")]
+    #[error("locked by another process")]
     Held,
 }
 
@@ -37,7 +37,7 @@ pub fn claim(path: &Path) -> Result<Claim, ClaimError> {
     let mut told = false;
     claim_with(path, || {
         if !told {
-            tracing::info!(path = %path.display(), "in use by another process; it may be ending: waiting for a moment");
+            tracing::info!(path = %path.display(), "locked by another process, which may be exiting; waiting");
             told = true;
         }
         #[expect(

@@ -13,15 +13,15 @@ use crate::types::{Commands, Entry, LogId, MemberId, Membership, Peer, StoredMem
 /// Why a message is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
-    #[error("{message} lacks its {field}")]
+    #[error("{message} is missing its {field}")]
     Missing { message: &'static str, field: &'static str },
-    #[error("a membership has an empty set of voters")]
+    #[error("invalid membership: empty voter set")]
     EmptyVoterSet,
-    #[error("a membership names member {id} twice")]
+    #[error("invalid membership: duplicate member {id}")]
     TwiceNamed { id: MemberId },
-    #[error("a membership has the voter {id}, but not where to find it")]
+    #[error("invalid membership: voter {id} has no address")]
     UnknownVoter { id: MemberId },
-    #[error("not a message: {0}")]
+    #[error("invalid message: {0}")]
     Wire(#[from] prost::DecodeError),
 }
 
@@ -227,9 +227,9 @@ mod tests {
     #[test]
     fn what_lacks_a_part_is_refused() {
         let entry = Entry::try_from(proto::Entry::default()).unwrap_err();
-        assert_eq!(entry.to_string(), "an entry lacks its id");
+        assert_eq!(entry.to_string(), "an entry is missing its id");
         let stored = StoredMembership::try_from(proto::StoredMembership::default()).unwrap_err();
-        assert_eq!(stored.to_string(), "a stored membership lacks its membership");
+        assert_eq!(stored.to_string(), "a stored membership is missing its membership");
     }
 
     #[test]

@@ -11,6 +11,6 @@ pub fn raise_limit() {
         maximum: limit.maximum,
     };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
-        tracing::warn!(%error, current = ?limit.current, "the limit of open files cannot be raised");
+        tracing::warn!(%error, current = ?limit.current, "failed to raise the open file limit");
     }
 }

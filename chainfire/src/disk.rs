@@ -146,7 +146,7 @@ impl DiskRoom {
             && free >= 2 * size
             && let Err(error) = self.reserve_file.take(size)
         {
-            tracing::warn!(directory = %self.directory.display(), %error, "no room can be kept for this store");
+            tracing::warn!(directory = %self.directory.display(), %error, "failed to reserve disk space for the store");
             shortage.rests_until = Some(now + TAKE_AGAIN_AFTER);
         }
     }
@@ -154,8 +154,10 @@ impl DiskRoom {
     fn give_back(&self) {
         let directory = self.directory.display();
         match self.reserve_file.give_back() {
-            Ok(()) => tracing::warn!(%directory, "the disk is full: the room kept for this store is used now"),
-            Err(error) => tracing::warn!(%directory, %error, "the disk is full, and its reserve_file stays"),
+            Ok(()) => tracing::warn!(%directory, "the disk is full: releasing the store's reserved space"),
+            Err(error) => {
+                tracing::warn!(%directory, %error, "the disk is full and the reserved space could not be released")
+            }
         }
         self.write_failed.store(false, Ordering::Relaxed);
     }
@@ -194,7 +196,7 @@ impl DiskRoom {
         }
         Err(KvError::DiskFull {
             reason: format!(
-                "{} has {} MiB left, {} MiB are kept in reserve",
+                "{} has {} MiB free, {} MiB are reserved",
                 self.directory.display(),
                 free >> 20,
                 needed >> 20

@@ -81,8 +81,8 @@ impl StateMetrics {
     fn register(registry: &mut Registry) -> Self {
         Self {
             snapshot_seconds: histogram(registry, "snapshot_seconds", "Time to build a snapshot", 0.01),
-            snapshots_built: counter(registry, "snapshots_built", "Snapshots built here"),
-            snapshots_installed: counter(registry, "snapshots_installed", "Snapshots taken over from the leader"),
+            snapshots_built: counter(registry, "snapshots_built", "Snapshots built by this member"),
+            snapshots_installed: counter(registry, "snapshots_installed", "Snapshots installed from the leader"),
             revision: gauge(registry, "revision", "Revision of the applied state"),
             keys: gauge(registry, "keys", "Keys in the applied state"),
             window_bytes: gauge(registry, "window_bytes", "Memory held by recent history"),
@@ -90,7 +90,7 @@ impl StateMetrics {
             commands_unknown: counter(
                 registry,
                 "commands_unknown",
-                "Commands in the log that this version does not know and skipped",
+                "Unknown log commands skipped by this version",
             ),
         }
     }
@@ -100,26 +100,27 @@ impl RaftMetrics {
     fn register(registry: &mut Registry) -> Self {
         Self {
             proposals: counter(registry, "proposals", "Transactions proposed"),
-            proposals_failed: counter(registry, "proposals_failed", "Transactions that were not answered"),
+            proposals_failed: counter(registry, "proposals_failed", "Transactions that received no response"),
             batches: counter(registry, "batches", "Log entries that carried transactions"),
-            commit_seconds: histogram(registry, "commit_seconds", "Proposal of a batch to its answer", 0.0001),
-            fsync_seconds: histogram(registry, "fsync_seconds", "Data sync of the log", 0.0001),
+            commit_seconds: histogram(
+                registry,
+                "commit_seconds",
+                "Time from proposing a batch to its response",
+                0.0001,
+            ),
+            fsync_seconds: histogram(registry, "fsync_seconds", "Time to sync the log to disk", 0.0001),
             reads: counter(registry, "reads", "Linearizable reads"),
             read_rounds: counter(registry, "read_rounds", "Quorum rounds that confirmed reads"),
-            leader_changes: counter(registry, "leader_changes", "Changes of the known leader"),
-            elections: counter(registry, "elections", "Elections this member stood in"),
-            pre_votes_lost: counter(
-                registry,
-                "pre_votes_lost",
-                "Elections not stood in for want of a quorum",
-            ),
+            leader_changes: counter(registry, "leader_changes", "Leader changes seen"),
+            elections: counter(registry, "elections", "Elections started by this member"),
+            pre_votes_lost: counter(registry, "pre_votes_lost", "Elections skipped for lack of quorum"),
             stood_aside: counter(
                 registry,
                 "stood_aside",
-                "Times this leader gave way for want of a quorum",
+                "Times this leader stepped down for lack of quorum",
             ),
-            is_leader: gauge(registry, "is_leader", "1 on the leader"),
-            term: gauge(registry, "term", "Term"),
+            is_leader: gauge(registry, "is_leader", "1 if this member is the leader"),
+            term: gauge(registry, "term", "Current Raft term"),
             last_log_index: gauge(registry, "last_log_index", "Last index of the log"),
             applied_index: gauge(registry, "applied_index", "Last index applied"),
             snapshot_index: gauge(registry, "snapshot_index", "Last index of the last snapshot"),

@@ -34,9 +34,9 @@ pub enum TlsError {
         #[source]
         source: pem::Error,
     },
-    #[error("the certificates or the key for TLS cannot be used")]
+    #[error("invalid TLS certificate or key")]
     Certificates(#[from] rustls::Error),
-    #[error("the authorities in ca.crt cannot be used")]
+    #[error("invalid CA certificates in ca.crt")]
     Authority(#[from] VerifierBuilderError),
 }
 

@@ -49,19 +49,28 @@ pub struct Address {
 /// Why a text is not a valid address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
-    #[error("an address is empty; write host:port, such as 10.0.0.1:50061, [::1]:50061 or name:50061")]
+    #[error(
+        "the address is empty; expected host:port, such as 10.0.0.1:50061, [::1]:50061 or \
+         name:50061"
+    )]
     Empty,
-    #[error("the address {text:?} asks for {scheme}, which is not spoken here; leave it out or write http")]
+    #[error("the address {text:?} has the unsupported scheme {scheme}; omit the scheme or use http")]
     Scheme { text: String, scheme: String },
-    #[error("the address {text:?} has no port; write host:port, such as {text}:50061")]
+    #[error("the address {text:?} has no port; expected host:port, such as {text}:50061")]
     NoPort { text: String },
-    #[error("the address {text:?} has the port {port:?}; a port is a number from 0 to 65535")]
+    #[error("the address {text:?} has an invalid port {port:?}; expected a number from 0 to 65535")]
     BadPort { text: String, port: String },
-    #[error("the address {text:?} is IPv6 without brackets; write [address]:port, such as [::1]:50061")]
+    #[error(
+        "the address {text:?} is IPv6 without brackets; expected [address]:port, such as \
+         [::1]:50061"
+    )]
     Unbracketed { text: String },
-    #[error("the address {text:?} has {host:?} in brackets, which is no IPv6 address")]
+    #[error("the address {text:?} has {host:?} in brackets, which is not an IPv6 address")]
     BadIpv6 { text: String, host: String },
-    #[error("the address {text:?} has the host {host:?}; a host is a name, an IPv4 or a bracketed IPv6 address")]
+    #[error(
+        "the address {text:?} has an invalid host {host:?}; expected a hostname, an IPv4 address \
+         or a bracketed IPv6 address"
+    )]
     BadHost { text: String, host: String },
 }
 
@@ -328,7 +337,7 @@ impl Accepts {
             Self::Plain => None,
             Self::Tls(tls) => {
                 let tls = tls.borrow().clone();
-                Some(tls.ok_or_else(|| io::Error::other("there is no configuration of TLS yet"))?)
+                Some(tls.ok_or_else(|| io::Error::other("TLS is not configured yet"))?)
             }
             Self::Both(tls) => {
                 let mut first = [0];
@@ -378,7 +387,7 @@ pub fn tune(stream: &TcpStream) {
 pub enum BindError {
     #[error(transparent)]
     Address(#[from] AddressError),
-    #[error("cannot find the host of {address}: {source}")]
+    #[error("cannot resolve {address}: {source}")]
     Resolve { address: Address, source: io::Error },
     #[error("cannot listen on {address}: {source}")]
     Bind { address: Address, source: io::Error },
@@ -415,7 +424,7 @@ pub async fn bind(address: &str) -> Result<Listener, BindError> {
         Ok(found) => found,
         Err(source) => return Err(BindError::Resolve { address, source }),
     };
-    let mut failure = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    let mut failure = io::Error::new(io::ErrorKind::NotFound, "no addresses found for the hostname");
     for candidate in found {
         match TcpListener::bind(candidate).await {
             Ok(inner) => return Ok(Listener { inner }),
@@ -453,18 +462,18 @@ mod tests {
         for (text, expected) in [
             ("", "empty"),
             ("http://", "empty"),
-            ("https://a:1", "asks for https"),
+            ("https://a:1", "unsupported scheme https"),
             ("10.0.0.1", "has no port"),
             ("[::1]", "has no port"),
             ("::1:50061", "IPv6 without brackets"),
-            ("[::1:50061", "no IPv6 address"),
-            ("[host]:1", "no IPv6 address"),
-            ("host:", "a port is a number"),
-            ("host:+1", "a port is a number"),
-            ("host:65536", "a port is a number"),
-            (":50061", "a host is a name"),
-            ("a b:1", "a host is a name"),
-            ("user@host:1", "a host is a name"),
+            ("[::1:50061", "not an IPv6 address"),
+            ("[host]:1", "not an IPv6 address"),
+            ("host:", "expected a number"),
+            ("host:+1", "expected a number"),
+            ("host:65536", "expected a number"),
+            (":50061", "expected a hostname"),
+            ("a b:1", "expected a hostname"),
+            ("user@host:1", "expected a hostname"),
         ] {
             let error = text.parse::<Address>().expect_err(text).to_string();
             assert!(error.contains(expected), "{text}: {error}");

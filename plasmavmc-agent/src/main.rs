@@ -5,8 +5,8 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-const USAGE: &str = "usage: plasmavmc-agent [--port PATH]\n\nReports to the host what this guest uses. PATH is a \
-                     virtio port or a Unix socket.";
+const USAGE: &str = "usage: plasmavmc-agent [--port PATH]\n\n\
+     Reports this guest's resource usage to the host. PATH is a virtio port or a Unix socket.";
 
 fn main() -> ExitCode {
     let arguments: Vec<_> = std::env::args_os().skip(1).collect();

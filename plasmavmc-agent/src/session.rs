@@ -62,7 +62,7 @@ impl Session<'_> {
     fn turn(&mut self, collector: &mut Collector) -> io::Result<()> {
         let now = Instant::now();
         if self.write_by.is_some_and(|by| by <= now) {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "the host does not read"));
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "timed out writing to the host"));
         }
         if self.report_at <= now {
             self.report_at = now + self.report_every;

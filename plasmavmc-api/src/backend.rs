@@ -161,7 +161,7 @@ impl Backend {
     pub fn find_vm(&self, view: &ClusterView, text: &str) -> Result<VmId, ApiError> {
         let reference: VmRef = text.parse().map_err(|invalid: Invalid| ApiError::Field {
             field: "id".to_owned(),
-            problem: format!("names no VM: {invalid}"),
+            problem: format!("must be a VM name or ID: {invalid}"),
         })?;
         let found = view.find(&reference).filter(|vm| self.scope.sees(view, *vm));
         found.ok_or_else(|| ApiError::VmNotFound(text.to_owned()))

@@ -89,7 +89,7 @@ pub async fn first_of(input: &mut Streaming<ConnectRequest>) -> Result<(ConnectR
         Ok(port) if port > 0 => Ok((first, Target::Port(port))),
         _ => Err(ApiError::Field {
             field: "port".to_owned(),
-            problem: format!("is {port}, but ports are numbers from 1 to 65535"),
+            problem: format!("must be between 1 and 65535, not {port}"),
         }),
     }
 }

@@ -91,10 +91,10 @@ pub fn owner(backend: &Backend, vm: &str, refuse: Refuse) -> Result<Owner, ApiEr
             .and_then(|vm| vm.status.as_ref())
             .is_none_or(|status| status.value.process.is_none());
         if is_gone && !is_wanted {
-            return Err(refuse(vm, "it is switched off: start it first"));
+            return Err(refuse(vm, "the VM is stopped: start it first"));
         }
         let placement = known.and_then(|vm| vm.placement.as_ref());
-        let placement = placement.ok_or_else(|| refuse(vm, "it is on no host yet"))?;
+        let placement = placement.ok_or_else(|| refuse(vm, "the VM is not placed on a host yet"))?;
         let host = placement.value.host;
         Ok(Owner {
             vm: id,
@@ -117,7 +117,7 @@ pub fn no_console(vm: &str, why: &str) -> ApiError {
 pub async fn first_of<T>(input: &mut Streaming<T>, id: fn(&T) -> &str) -> Result<T, ApiError> {
     let missing = || ApiError::Field {
         field: "id".to_owned(),
-        problem: "is missing: the first message says which VM is meant".to_owned(),
+        problem: "is required: the first message must specify the VM".to_owned(),
     };
     match tokio::time::timeout(FIRST_WITHIN, input.message()).await {
         Ok(Ok(Some(first))) if !id(&first).is_empty() => Ok(first),
@@ -207,9 +207,9 @@ mod tests {
     #[test]
     fn the_reason_of_another_server_is_found_in_its_sentence() {
         for refuse in [no_console, no_connection] {
-            let said = refuse("7f3c", "its QEMU has ended").to_string();
+            let said = refuse("7f3c", "QEMU exited on the source host").to_string();
             let why = said.split_once(NOW).map(|(_, why)| why);
-            assert_eq!(why, Some("its QEMU has ended"));
+            assert_eq!(why, Some("QEMU exited on the source host"));
         }
     }
 }

@@ -39,7 +39,7 @@ pub(super) async fn watch(
     role: Role,
 ) -> Result<mpsc::Receiver<Outcome>, ApiError> {
     if !request.by.is_empty() && role < Role::Admin {
-        return Err(ApiError::NeedsAdmin("see who did what".to_owned()));
+        return Err(ApiError::NeedsAdmin("view the audit log".to_owned()));
     }
     let permit = backend.watch_permit()?;
     backend.catch_up().await?;

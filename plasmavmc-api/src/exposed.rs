@@ -114,7 +114,7 @@ impl Ports {
                 }
                 Err(error) => {
                     let vm = self.place.backend.cache.read(|view| view.vm_name(target.vm));
-                    warnings.push(format!("port {number} does not lead to VM {vm} on this host: {error}"));
+                    warnings.push(format!("cannot forward port {number} to VM {vm} on this host: {error}"));
                 }
             }
         }
@@ -154,7 +154,7 @@ async fn accept(place: Arc<Member>, listener: TcpListener, target: Target) {
                 }
             }
             Err(error) => {
-                tracing::warn!(%error, "a connection to an exposed port cannot be accepted");
+                tracing::warn!(%error, "failed to accept a connection on a forwarded port");
                 sleep(ACCEPT_AGAIN).await;
             }
         }
@@ -170,7 +170,7 @@ async fn serve(place: Arc<Member>, _permit: Share, target: Target, client: TcpSt
         Err(error) => Err(error.to_string()),
     };
     if let Err(error) = ended {
-        tracing::debug!(vm = %target.vm, port = %target.port, %error, "a connection to an exposed port ended");
+        tracing::debug!(vm = %target.vm, port = %target.port, %error, "connection on a forwarded port closed");
     }
 }
 

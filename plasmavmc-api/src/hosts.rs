@@ -55,11 +55,11 @@ async fn predict_loss(backend: &Backend, host: &str) -> Result<api::PredictHostL
         let fates = after_loss(view, heard, find_host(view, host)?, voters).into_iter();
         let told = fates.filter(|(vm, _)| backend.scope.sees(view, *vm)).map(|(vm, fate)| {
             let (host, text) = match fate {
-                Fate::StartsOn(host) => (view.host_name(host), "starts again within seconds".to_owned()),
+                Fate::StartsOn(host) => (view.host_name(host), "restarts within seconds".to_owned()),
                 Fate::Waits(why) => (String::new(), format!("waits for its host: {why}")),
                 Fate::LosesReplica => (
                     visible::vm(view, heard, vm).host_name,
-                    "stays, and loses the replica of its disks".to_owned(),
+                    "stays on its host, but loses its replica".to_owned(),
                 ),
             };
             let vm = view.vm_name(vm);
@@ -169,12 +169,12 @@ fn timeout_ms(asked: &PrepareHostShutdownRequest, checks: &mut Checks) -> u64 {
 
 /// Makes the guests of this host power off, without the store.
 async fn shut_down_locally(host: &dyn LocalHost, asked: &PrepareHostShutdownRequest) -> Result<api::Host, Status> {
-    let mut checks = Checks::of("preparation of a shutdown");
+    let mut checks = Checks::of("shutdown request");
     let within_ms = timeout_ms(asked, &mut checks);
     checks.require(asked.id.is_empty(), "id", || "must be empty with `local`".to_owned());
     checks.finish(()).map_err(ApiError::from)?;
     let executing = host.power_off_guests(wall_ms() + within_ms).await;
-    let executing = executing.ok_or_else(|| Status::unavailable("this server has not taken over its VMs yet"))?;
+    let executing = executing.ok_or_else(|| Status::unavailable("this server has not reconnected to its VMs yet"))?;
     Ok(api::Host {
         vms: executing.try_into().unwrap_or(u32::MAX),
         ..api::Host::default()
@@ -190,7 +190,7 @@ pub(super) async fn prepare_shutdown(
         Vms::Unspecified | Vms::Move => Leaving::Move,
         Vms::Stay => Leaving::Stay,
     };
-    let mut checks = Checks::of("preparation of a shutdown");
+    let mut checks = Checks::of("shutdown request");
     let within_ms = timeout_ms(&asked, &mut checks);
     let migrate_ms = asked.migrate_ms.unwrap_or(MIGRATES_WITHIN_MS);
     checks.require_range("migrate_ms", migrate_ms, 0..=MOST_MS);

@@ -173,15 +173,15 @@ pub fn new_name(name: &str) -> Result<ImageName, Invalid> {
 /// A host reaches more than its users do: services of its own machine, and networks that they are not in.
 fn refuse_url(role: Role, url: &str) -> Result<(), ApiError> {
     if role < Role::Admin && !url.is_empty() {
-        return Err(ApiError::NeedsAdmin("let a host download from any address".to_owned()));
+        return Err(ApiError::NeedsAdmin("download an image from a custom URL".to_owned()));
     }
     let site = url.split_once("://").map_or("", |(_, rest)| rest);
     let site = site.split(['/', '?', '#']).next().unwrap_or_default();
     match site.contains('@') {
         true => Err(ApiError::Field {
             field: "url".to_owned(),
-            problem: "contains a login, which everybody would see who lists images: download the file yourself, and \
-                      import it"
+            problem: "must not contain credentials, because they would be visible in the image list: \
+                 download the file yourself and import it"
                 .to_owned(),
         }),
         false => Ok(()),
@@ -196,7 +196,7 @@ pub fn refuse_file_name(name: &str) -> Result<(), ApiError> {
     }
     Err(ApiError::Field {
         field: "file.source".to_owned(),
-        problem: format!("must be the name of a file, without a directory, of at most {MAX_FILE_NAME_BYTES} bytes"),
+        problem: format!("must be a file name without a directory, at most {MAX_FILE_NAME_BYTES} bytes long"),
     })
 }
 

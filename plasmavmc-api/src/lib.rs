@@ -150,7 +150,7 @@ impl Member {
             .backend
             .cache
             .read(|view| Some(peers::members(view).find(|(id, ..)| *id == host)?.2.clone()));
-        let address = address.ok_or_else(|| Status::unavailable("it has no address in the cluster"))?;
+        let address = address.ok_or_else(|| Status::unavailable("the host has no cluster address"))?;
         peers::ask(&self.tls.connects, &address, within, call).await
     }
 
@@ -244,7 +244,7 @@ pub fn find_host(view: &ClusterView, text: &str) -> Result<HostId, ApiError> {
     if text.is_empty() {
         return Err(ApiError::Field {
             field: "id".to_owned(),
-            problem: "is empty: give the name or the id of a host".to_owned(),
+            problem: "is required: specify a host name or ID".to_owned(),
         });
     }
     let is_known = |id: &HostId| view.hosts.get(id).is_some_and(|host| host.record.is_some());

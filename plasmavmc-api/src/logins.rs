@@ -163,7 +163,7 @@ pub async fn set_password(
         problem: problem.to_owned(),
     };
     if caller.who != *name && caller.role < Role::Admin {
-        return Err(ApiError::NeedsAdmin("set the password of somebody else".to_owned()));
+        return Err(ApiError::NeedsAdmin("set another user's password".to_owned()));
     }
     if !password.is_empty() && !PASSWORD_LETTERS.contains(&password.chars().count()) {
         return Err(field("password", "must have 8 to 256 characters"));
@@ -180,7 +180,9 @@ pub async fn set_password(
             .check(request, name.as_str(), Some(&user), current_password)
             .await
         {
-            Err(ApiError::Browser(BrowserError::WrongPassword)) => return Err(field("current_password", "is wrong")),
+            Err(ApiError::Browser(BrowserError::WrongPassword)) => {
+                return Err(field("current_password", "is incorrect"));
+            }
             checked => checked?,
         }
     }

@@ -145,7 +145,8 @@ pub fn free_private(view: &ClusterView) -> Result<Private, Invalid> {
         Some((number, subnet)) => Private::new(number, subnet, true),
         None => Err(Invalid::whole(
             "subnet",
-            "cannot be chosen: all from 10.90.1.0/24 to 10.90.255.0/24 are taken",
+            "cannot be assigned automatically: all subnets from 10.90.1.0/24 to 10.90.255.0/24 \
+             are in use",
         )),
     }
 }
@@ -173,7 +174,7 @@ fn refuse_overlap(view: &ClusterView, network: &Network) -> Result<(), ApiError>
         return Err(ApiError::Field {
             field: "subnet".to_owned(),
             problem: format!(
-                "is {subnet}, which is the network of host {}: choose another one",
+                "is {subnet}, which overlaps the network of host {}: choose another subnet",
                 host.name()
             ),
         });
@@ -182,7 +183,10 @@ fn refuse_overlap(view: &ClusterView, network: &Network) -> Result<(), ApiError>
         None => Ok(()),
         Some((other, known)) => Err(ApiError::Field {
             field: "subnet".to_owned(),
-            problem: format!("is {}, and network {other} has {}", private.subnet, known.subnet),
+            problem: format!(
+                "is {}, which overlaps network {other} ({})",
+                private.subnet, known.subnet
+            ),
         }),
     }
 }
@@ -202,7 +206,10 @@ fn refuse_same_vlan(view: &ClusterView, network: &Network) -> Result<(), ApiErro
         None => Ok(()),
         Some(other) => Err(ApiError::Field {
             field: "vlan".to_owned(),
-            problem: format!("is {vlan}, and network {} has the same one: use that", other.value.name),
+            problem: format!(
+                "is {vlan}, which is already in use by network {}: use that network instead",
+                other.value.name
+            ),
         }),
     }
 }
@@ -214,7 +221,10 @@ pub(super) async fn update(backend: &Backend, request: UpdateNetworkRequest) -> 
     change(backend, &name, |view, known| {
         let known = &known.ok_or_else(unknown)?.value;
         if known.private().is_some() {
-            let problem = format!("is given, but network {name} is private: it has no bridge that people make");
+            let problem = format!(
+                "cannot be set: network {name} is a private (NAT) network, whose bridge is \
+                 managed automatically"
+            );
             return Err(ApiError::Field {
                 field: "bridge".to_owned(),
                 problem,
@@ -253,7 +263,7 @@ fn refuse_unknown_hosts(view: &ClusterView, network: &Network, before: Option<&N
         None => Ok(()),
         Some(host) => Err(ApiError::Field {
             field: format!("bridges.{host}"),
-            problem: "names no host of the cluster".to_owned(),
+            problem: "refers to a host that does not exist".to_owned(),
         }),
     }
 }

@@ -125,7 +125,7 @@ fn parse_page_token(token: &str) -> Result<(u64, OperationId), ApiError> {
         .and_then(|(at, id)| Some((at.parse().ok()?, id.parse().ok()?)));
     parsed.ok_or_else(|| ApiError::Field {
         field: "page_token".to_owned(),
-        problem: "is not one this server gave out: begin without one".to_owned(),
+        problem: "is invalid: omit it to start from the first page".to_owned(),
     })
 }
 
@@ -139,7 +139,7 @@ pub(super) async fn cancel(backend: &Backend, id: &str) -> Result<api::Operation
             return Ok(None);
         }
         if operation.value.vm().is_none() && !backend.scope.lists(view, &operation.value) {
-            return Err(ApiError::NeedsFullView("cancel the operations of others"));
+            return Err(ApiError::NeedsFullView("cancel other users' operations"));
         }
         let is_upgrade = operation
             .value
@@ -286,7 +286,7 @@ pub(super) async fn wait_for_end(backend: &Backend, id: OperationId, caller: Cal
             let step = step.filter(|step| !step.is_empty());
             Err(ApiError::StillUnderWay {
                 operation: id,
-                step: step.unwrap_or_else(|| "not begun yet".to_owned()),
+                step: step.unwrap_or_else(|| "queued".to_owned()),
             })
         }
     }

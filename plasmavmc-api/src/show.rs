@@ -73,7 +73,7 @@ impl<'a> Showing<'a> {
         let Some(known) = Known::of(self.view, record.id()) else {
             return record.spec().is_replicated().then(|| api::Replication {
                 in_sync: Vec::new(),
-                summary: "not protected: it gets its replica while it runs".to_owned(),
+                summary: "not protected: the replica is created while the VM is running".to_owned(),
             });
         };
         let there = known.copies.value.copies.keys().filter(|host| known.is_there(**host));

@@ -74,7 +74,7 @@ impl SnapshotService for Api {
         if request.description.len() > MAX_DESCRIPTION_BYTES {
             let (field, problem) = (
                 "description".to_owned(),
-                format!("has more than {MAX_DESCRIPTION_BYTES} bytes"),
+                format!("must be at most {MAX_DESCRIPTION_BYTES} bytes long"),
             );
             return Err(ApiError::Field { field, problem }.into());
         }

@@ -60,7 +60,7 @@ pub async fn usages(place: &Member) -> VmUsages {
 }
 
 pub fn silent(vm: &str) -> ApiError {
-    let why = format!("plasmavmc-agent does not run in it yet; repairing the guest of {vm} installs it");
+    let why = format!("plasmavmc-agent is not running in the guest yet; repair the guest of {vm} to install it");
     no_telemetry(vm, &why)
 }
 

@@ -34,7 +34,7 @@ pub fn broke_off() -> ApiError {
     refused(
         Code::Aborted,
         "CLIENT_GONE",
-        "its client has gone, or was silent for too long".to_owned(),
+        "the client disconnected or timed out".to_owned(),
     )
 }
 
@@ -58,7 +58,7 @@ pub fn imported(view: &ClusterView, voters: usize, vm: VmId, first: &ImportVmReq
     if let Some(index) = unfit {
         let (field, problem) = (
             format!("disks[{index}]"),
-            "has an image or is kept, but is to get its data from the client".to_owned(),
+            "cannot use an image or a kept disk, because its data is uploaded by the client".to_owned(),
         );
         return Err(ApiError::Field { field, problem });
     }
@@ -68,7 +68,7 @@ pub fn imported(view: &ClusterView, voters: usize, vm: VmId, first: &ImportVmReq
 pub fn id_in(first: &ImportVmRequest) -> Result<VmId, ApiError> {
     first.uuid.parse().map_err(|_| ApiError::Field {
         field: "uuid".to_owned(),
-        problem: format!("is {:?}, which is no UUID", first.uuid),
+        problem: format!("must be a UUID, not {:?}", first.uuid),
     })
 }
 

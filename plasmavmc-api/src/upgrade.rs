@@ -35,7 +35,7 @@ pub async fn opened(
         .unwrap_or_default();
     let package = first.package.clone().ok_or_else(|| ApiError::Field {
         field: "package".to_owned(),
-        problem: "is missing in the first message".to_owned(),
+        problem: "is required in the first message".to_owned(),
     })?;
     let rest = pieces.scan((), |(), piece| ready(piece.ok()));
     Ok((package, stream::iter([first]).chain(rest)))
@@ -66,7 +66,8 @@ where
     let (code, why) = match status.code() {
         Code::Unimplemented => (
             Code::FailedPrecondition,
-            "its version is too old for this: install the package there by hand",
+            "its version does not support remote upgrades: install the package on that host \
+             manually",
         ),
         Code::FailedPrecondition => (Code::FailedPrecondition, status.message()),
         _ => (Code::Unavailable, status.message()),

@@ -48,7 +48,7 @@ fn limits_of(role: Role, only: &api::Limits) -> Result<Limits, ApiError> {
     if role == Role::Admin {
         return Err(ApiError::Field {
             field: "only".to_owned(),
-            problem: "is given, but admins can do everything: choose the role operator or viewer".to_owned(),
+            problem: "cannot be set for an admin: choose the role operator or viewer".to_owned(),
         });
     }
     Ok(Limits {
@@ -100,7 +100,7 @@ async fn create(place: &Member, request: &CreateUserRequest) -> Result<CreateUse
     };
     let created = place.backend.change(|view| added(view, &name, &user).map(Some));
     created.await?;
-    tracing::info!(user = %name, %role, "a user was created");
+    tracing::info!(user = %name, %role, "user created");
     Ok(CreateUserResponse {
         user: Some(shown(&name, &user)),
         invitation: place.invitation(name.to_string(), secret)?.to_string(),
@@ -116,7 +116,7 @@ async fn delete(place: &Member, name: &str) -> Result<(), ApiError> {
         Ok(Some(Transaction::new().expect(key.clone(), known.revision).delete(key)))
     });
     deleted.await?;
-    tracing::info!(%user, "a user was deleted");
+    tracing::info!(%user, "user deleted");
     Ok(())
 }
 

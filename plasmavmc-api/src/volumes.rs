@@ -198,7 +198,7 @@ pub fn check_free(view: &ClusterView, request: &DeleteVolumeRequest) -> Result<(
         Owner::UefiVars(vm) => {
             format!("it holds the UEFI variables of VM {vm}, which needs them to boot. It is deleted with the VM")
         }
-        Owner::Leaving(vm) => format!("VM {vm} is being deleted, and its host has not finished: wait for that"),
+        Owner::Leaving(vm) => format!("VM {vm} is still being deleted: wait for the deletion to finish"),
         Owner::Removed(_) | Owner::Kept(_) | Owner::Unknown => return Ok(()),
     };
     Err(stays(&volume, Code::FailedPrecondition, why))
@@ -318,8 +318,8 @@ mod tests {
         let silent = || Err(Status::unavailable("it is off"));
         let used = || Err(Status::failed_precondition("a QEMU has it open"));
         check(vec![absent(), Ok(DeleteVolumeResponse {}), silent()], None);
-        check(vec![absent()], Some((Code::NotFound, "there is no volume nas/root.7")));
-        let unsure = (Code::FailedPrecondition, "others may have it (host h1: it is off)");
+        check(vec![absent()], Some((Code::NotFound, "volume nas/root.7 not found")));
+        let unsure = (Code::FailedPrecondition, "might exist on others (host h1: it is off)");
         check(vec![absent(), silent()], Some(unsure));
         check(vec![used()], Some((Code::FailedPrecondition, "a QEMU has it open")));
     }
@@ -356,6 +356,6 @@ mod tests {
             "it holds the UEFI variables of VM vm-1",
         );
         check(&format!("root.{}", vm_id(2)), "");
-        check("data", "there is no volume nas/data");
+        check("data", "volume nas/data not found");
     }
 }

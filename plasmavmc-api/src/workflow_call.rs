@@ -99,7 +99,7 @@ pub fn select<'a>(
         backend.scope.has(record.spec()) && (named.is_empty() || named.contains(&record.id())) && labels.iter().all(has)
     });
     checks.require(labels.is_empty() || !selected.is_empty(), "labels", || {
-        "match no VM".to_owned()
+        "do not match any VM".to_owned()
     });
     Ok(checks.finish(selected)?)
 }

@@ -62,7 +62,7 @@ impl Backend {
     /// Writes the snapshot that rustic has made. Only then does the backup exist.
     pub fn commit(&self) -> Result<(), BackupError> {
         let held = self.held.lock().take();
-        let (id, content) = held.ok_or_else(|| BackupError::Worker("there is no snapshot".to_owned()))?;
+        let (id, content) = held.ok_or_else(|| BackupError::Worker("no snapshot was written".to_owned()))?;
         // A directory that was unmounted meanwhile takes files all the same.
         if self.list(FileType::Config).map_err(from_rustic)?.is_empty() {
             return Err(BackupError::NoRepository(self.location()));
@@ -255,7 +255,7 @@ impl Rclone {
             said = line;
         }
         Err(BackupError::Target(match said.starts_with("setpriv") {
-            true => "S3 and SFTP need rclone on every host: apt install rclone".to_owned(),
+            true => "S3 and SFTP require rclone on every host: apt install rclone".to_owned(),
             false => said,
         }))
     }

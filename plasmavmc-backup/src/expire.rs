@@ -57,8 +57,9 @@ fn arrival(directory: &Path, snapshot: &SnapshotFile) -> Result<Timestamp, Backu
         return Ok(arrived);
     }
     Err(BackupError::Damaged(format!(
-        "backup {id} is dated {dated:.0}, but has arrived at {arrived:.0}. Somebody may try to get the real ones deleted, so \
-         nothing was. If you know the cause: 'restic forget {id}'",
+        "backup {id} is dated {dated:.0}, but was received at {arrived:.0}. This could be an \
+         attempt to make genuine backups expire, so nothing was deleted. If you know the cause, \
+         run 'restic forget {id}'",
         id = id.as_str()
     )))
 }

@@ -117,7 +117,7 @@ impl Locks {
 
     /// Does work under a shared lock. Fails while restic has an exclusive one.
     pub fn shared<T>(&self, watch: &Watch, work: impl FnOnce() -> Result<T, BackupError>) -> Result<T, BackupError> {
-        let unlockable = |error: io::Error| BackupError::Target(format!("it cannot be locked: {error}"));
+        let unlockable = |error: io::Error| BackupError::Target(format!("cannot lock the repository: {error}"));
         let mut held = watch.time(|| self.create()).map_err(unlockable)?;
         let (working, ended) = sync_channel::<()>(0);
         std::thread::scope(|scope| {
@@ -134,7 +134,8 @@ impl Locks {
             let done = match watch.time(|| self.exclusive()).map_err(unlockable) {
                 Ok(None) => work(),
                 Ok(Some(Lock { username, hostname, .. })) => Err(BackupError::Target(format!(
-                    "restic has locked it, as {username:?} on {hostname:?}. If that has ended: 'restic unlock'"
+                    "the repository is locked by restic (user {username:?} on {hostname:?}). If \
+                     that process has exited, run 'restic unlock'"
                 ))),
                 Err(error) => Err(error),
             };

@@ -38,40 +38,42 @@ use std::process::ExitCode;
 use clap::Parser;
 use plasmavmc_types::{Keep, Repository};
 
-/// Works on the repositories of PlasmaVMC's backups. For everything else, use 'plasmavmc backup'
+/// Maintain PlasmaVMC backup repositories. For everything else, use 'plasmavmc backup'
 #[derive(Debug, Parser)]
 #[command(name = "plasmavmc-backup", version)]
 enum Command {
-    /// Started by the server: carries out the request on standard input
+    /// Run the request on standard input (started by the server)
     #[command(hide = true)]
     Worker,
-    /// Delete old backups of plans, on the machine that has an append-only target
+    /// Delete expired scheduled backups. Run this on the host that stores an append-only target
     ///
-    /// It goes by when a backup has arrived, not by what it says. Before it frees space, it reads and checks all data.
+    /// Retention uses the time a backup was received, not its own timestamp. All data is read and
+    /// verified before pruning.
     #[command(after_help = "Example:\n  RESTIC_PASSWORD=... plasmavmc-backup expire /srv/restic/vms --keep-daily 14")]
     Expire(Expire),
 }
 
 #[derive(Debug, clap::Args)]
 struct Expire {
-    /// Its directory. The key is in RESTIC_PASSWORD
+    /// Repository directory. The key is read from RESTIC_PASSWORD
     repository: PathBuf,
-    /// Keep every backup that has arrived in so many days. You have this long to notice an attack
+    /// Keep all backups received within this many days. This is how long you have to notice an
+    /// attack
     #[arg(long, value_name = "DAYS", default_value_t = 30)]
     keep_within: u16,
-    /// Keep so many of the newest backups of each VM
+    /// Number of most recent backups to keep per VM
     #[arg(long, value_name = "N", default_value_t = Keep::USUAL.last)]
     keep_last: u32,
-    /// Keep the last one of so many days
+    /// Number of daily backups to keep
     #[arg(long, value_name = "N", default_value_t = Keep::USUAL.daily)]
     keep_daily: u32,
-    /// Keep the last one of so many weeks
+    /// Number of weekly backups to keep
     #[arg(long, value_name = "N", default_value_t = Keep::USUAL.weekly)]
     keep_weekly: u32,
-    /// Keep the last one of so many months
+    /// Number of monthly backups to keep
     #[arg(long, value_name = "N", default_value_t = Keep::USUAL.monthly)]
     keep_monthly: u32,
-    /// Keep the last one of so many years
+    /// Number of yearly backups to keep
     #[arg(long, value_name = "N", default_value_t = Keep::USUAL.yearly)]
     keep_yearly: u32,
 }
@@ -83,7 +85,7 @@ fn main() -> anyhow::Result<ExitCode> {
     let key = std::env::var("RESTIC_PASSWORD");
     let repository = Repository {
         url: std::path::absolute(flags.repository)?.to_string_lossy().into_owned(),
-        key: key.map_err(|_| anyhow::anyhow!("RESTIC_PASSWORD has to be a key of the repository"))?,
+        key: key.map_err(|_| anyhow::anyhow!("RESTIC_PASSWORD must be set to a key of the repository"))?,
         credentials: Default::default(),
     };
     let keep = Keep {

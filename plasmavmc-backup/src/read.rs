@@ -108,7 +108,8 @@ impl Files<'_> {
         for directory in self.list(&[DISKS, disk])? {
             for block in self.inside(&directory)? {
                 let start_mb = block.name.parse::<u32>();
-                let start_mb = start_mb.map_err(|_| BackupError::Damaged(format!("{} is no block", block.name)))?;
+                let start_mb =
+                    start_mb.map_err(|_| BackupError::Damaged(format!("invalid block name {}", block.name)))?;
                 visit(u64::from(start_mb) << 20, block)?;
             }
         }

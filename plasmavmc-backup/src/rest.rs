@@ -70,7 +70,9 @@ impl Rest {
             let (problem, may_pass) = match once() {
                 Ok((status, body)) if status.is_success() => return Ok(Some(body)),
                 Ok((StatusCode::NOT_FOUND, _)) => return Ok(None),
-                Ok((StatusCode::FORBIDDEN, _)) if *method == Method::DELETE => ("it is append-only".to_owned(), false),
+                Ok((StatusCode::FORBIDDEN, _)) if *method == Method::DELETE => {
+                    ("the repository is append-only".to_owned(), false)
+                }
                 Ok((status, _)) => (status.to_string(), status.is_server_error()),
                 Err(error) => (error.to_string(), true),
             };
@@ -86,7 +88,7 @@ impl Rest {
             return Ok(Vec::new());
         };
         let listed: Option<Vec<Listed>> = serde_json::from_slice(&listed)
-            .map_err(|error| failure(format!("{} is no REST server of restic's: {error}", self.url)))?;
+            .map_err(|error| failure(format!("{} is not a restic REST server: {error}", self.url)))?;
         let files = listed.into_iter().flatten();
         Ok(files
             .filter_map(|file| Some((file.name.parse().ok()?, file.size)))

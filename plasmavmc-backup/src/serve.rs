@@ -41,7 +41,7 @@ pub fn serve() -> ExitCode {
                 None if Frame::Alive.send(&[]).is_err() => return ExitCode::FAILURE,
                 None => {}
             },
-            Err(_) => break Frame::Failed(BackupError::Worker("it has crashed".to_owned())),
+            Err(_) => break Frame::Failed(BackupError::Worker("the process crashed".to_owned())),
         }
     };
     last.send(&[]).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
@@ -131,7 +131,7 @@ pub fn check(opened: &Opened, options: CheckOptions) -> Result<(), BackupError> 
         let first: Vec<String> = findings
             .flat_map(|text| text.lines().next().map(str::to_owned))
             .collect();
-        BackupError::Damaged(format!("{} findings, first: {}", found.0.len(), first.join("; ")))
+        BackupError::Damaged(format!("{} errors, starting with: {}", found.0.len(), first.join("; ")))
     })
 }
 

@@ -51,7 +51,8 @@ fn disks_of(repository: &Indexed, snapshot: SnapshotFile) -> Result<(Sizes, BTre
     let is_stored = |piece: &DataId| match repository.get_index_entry(piece).map_err(from_rustic)?.pack {
         pack if packs.contains(&pack) => Ok(()),
         pack => Err(BackupError::Damaged(format!(
-            "its file {pack} is missing. 'restic rebuild-index' lets the next backup store that data again"
+            "pack file {pack} is missing. Run 'restic rebuild-index' so that the next backup \
+             stores that data again"
         ))),
     };
     let files = Files { repository, snapshot };
@@ -108,14 +109,15 @@ pub fn save(opened: Opened, backend: &Backend, new: NewBackup) -> Result<Backup,
         .map_err(from_rustic)?;
     let fed = feeding
         .join()
-        .map_err(|_| BackupError::Worker("it has crashed".to_owned()))??;
+        .map_err(|_| BackupError::Worker("the process crashed".to_owned()))??;
     let saved = snapshot
         .summary
         .as_ref()
         .map(|it| (it.total_files_processed, it.total_bytes_processed));
     let backup = backup_of(&snapshot).filter(|_| saved == Some(fed));
-    let backup =
-        backup.ok_or_else(|| BackupError::Damaged(format!("of {fed:?} files and bytes, {saved:?} were saved")))?;
+    let backup = backup.ok_or_else(|| {
+        BackupError::Damaged(format!("expected to save {fed:?} files and bytes, but saved {saved:?}"))
+    })?;
     // With the index as it is stored now.
     disks_of(&repository.drop_index().to_indexed().map_err(from_rustic)?, snapshot)?;
     backend.commit().map(|()| backup)
@@ -213,7 +215,7 @@ impl Feeder {
         self.fed = (self.fed.0 + 1, self.fed.1 + size);
         let open = data.map(Cursor::new);
         let sent = self.entries.send(Ok(ReadSourceEntry { path, node, open }));
-        sent.map_err(|_| BackupError::Worker("the repository takes no more".to_owned()))
+        sent.map_err(|_| BackupError::Worker("the repository stopped accepting data".to_owned()))
     }
 }
 

@@ -12,12 +12,15 @@ pub async fn run(context: &Context, command: AlertCommand) -> Result<(), Failure
     let mut request = SetAlertsRequest::default();
     match command {
         AlertCommand::Show => {
-            let alerts = context.client.ask("look at the alerts", GetAlertsRequest {}).await?;
+            let alerts = context
+                .client
+                .ask("get the alert settings", GetAlertsRequest {})
+                .await?;
             return context.screen.one(&alerts, || text(&alerts));
         }
         AlertCommand::Test => {
-            context.client.ask("test the alerts", TestAlertsRequest {}).await?;
-            context.screen.note("a message was sent");
+            context.client.ask("send a test alert", TestAlertsRequest {}).await?;
+            context.screen.note("test alert sent");
             return Ok(());
         }
         AlertCommand::Webhook { url } => request.webhook = Some(unless_off(url)),
@@ -34,9 +37,9 @@ pub async fn run(context: &Context, command: AlertCommand) -> Result<(), Failure
             });
         }
     }
-    let alerts = context.client.ask("set where alerts go", request).await?;
+    let alerts = context.client.ask("update the alert settings", request).await?;
     context.screen.one(&alerts, || text(&alerts))?;
-    context.screen.note("'plasmavmc alert test' sends a message now");
+    context.screen.note("to send a test alert: plasmavmc alert test");
     Ok(())
 }
 
@@ -47,7 +50,7 @@ fn text(alerts: &Alerts) -> String {
     let mail = alerts
         .mail
         .as_ref()
-        .map(|mail| format!("to {}, through {}", mail.to.join(", "), mail.server));
+        .map(|mail| format!("to {}, via {}", mail.to.join(", "), mail.server));
     let [webhook, mail] = [webhook, mail].map(|way| way.unwrap_or_else(|| "off".to_owned()));
     let mut lines = vec![format!("webhook  {webhook}"), format!("mail     {mail}")];
     lines.extend(alerts.open.iter().map(|open| format!("open     {open}")));

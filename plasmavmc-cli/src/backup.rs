@@ -71,14 +71,14 @@ pub async fn run(context: &Context, command: BackupCommand) -> Result<(), Failur
         }
         BackupCommand::Delete { backup, target, yes } => {
             if !yes {
-                confirm(&format!("Delete backup {backup} for good?"))?;
+                confirm(&format!("Permanently delete backup {backup}?"))?;
             }
             let request = DeleteBackupRequest {
                 id: backup.clone(),
                 target: target.target,
             };
             client.ask_patiently("delete the backup", request).await?;
-            screen.note(&format!("backup {backup} is deleted"));
+            screen.note(&format!("deleted backup {backup}"));
             Ok(())
         }
     }
@@ -93,7 +93,7 @@ async fn finish(context: &Context, operation: Operation, wait: WaitArgs) -> Resu
 
 async fn states(context: &Context) -> Result<Vec<BackupState>, Failure> {
     let request = ListBackupStatesRequest::default();
-    Ok(context.client.ask("look at the backups", request).await?.states)
+    Ok(context.client.ask("get the backup status", request).await?.states)
 }
 
 async fn list(context: &Context, id: String, target: String) -> Result<Vec<VmBackup>, Failure> {
@@ -121,7 +121,7 @@ async fn each<T>(
     if failed.is_empty() {
         return Ok(());
     }
-    let (what, exit) = (format!("it has failed for {}", failed.join(", ")), Exit::Failed);
+    let (what, exit) = (format!("failed for {}", failed.join(", ")), Exit::Failed);
     Err(Failure::Backups { what, exit })
 }
 
@@ -155,7 +155,7 @@ async fn create(
 async fn find(context: &Context, which: &WhichBackup) -> Result<(VmBackup, bool), Failure> {
     let vm = &which.vm;
     let backups = list(context, vm.clone(), which.target.target.clone()).await?;
-    let existing = match current(context, "look at the VM", vm).await {
+    let existing = match current(context, "get the VM", vm).await {
         Err(failure) if failure.exit() == Exit::NotFound => None,
         found => Some(found?.id),
     };
@@ -167,7 +167,7 @@ async fn find(context: &Context, which: &WhichBackup) -> Result<(VmBackup, bool)
     let exists = |backup: &VmBackup| existing.as_ref() == Some(&backup.vm_id);
     let best = backups.into_iter().filter(is_meant).max_by_key(exists);
     let backup = best.ok_or_else(|| Failure::Backups {
-        what: format!("there is no such backup of {vm}: 'plasmavmc backup list' shows those there are"),
+        what: format!("backup of {vm} not found: 'plasmavmc backup list' shows the available backups"),
         exit: Exit::NotFound,
     })?;
     let (id, age, exists) = (
@@ -186,7 +186,8 @@ async fn restore(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
     if exists && args.new_name.is_none() && !args.yes {
         snapshot::warn_of_undo(context, vm, &snapshot::all(context, vm).await?);
         confirm(&format!(
-            "Replace the disks and snapshots of {vm} with it? (--as NAME would not.)"
+            "Replace the disks and snapshots of {vm} with this backup? (--as NAME restores to a \
+             new VM instead.)"
         ))?;
     }
     let request = RestoreBackupRequest {
@@ -211,7 +212,7 @@ async fn restore(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
 async fn open(context: &Context, which: &WhichBackup) -> Result<(), Failure> {
     let (backup, _) = find(context, which).await?;
     let name = format!("backup-{}", short_id(&backup.id));
-    let vm = match current(context, "look at the VM", &name).await {
+    let vm = match current(context, "get the VM", &name).await {
         Err(failure) if failure.exit() == Exit::NotFound => {
             let request = RestoreBackupRequest {
                 id: backup.id,
@@ -223,14 +224,14 @@ async fn open(context: &Context, which: &WhichBackup) -> Result<(), Failure> {
             };
             let begun = context.client.ask_patiently("open the backup", request).await?;
             context.screen.note(&progress::to_end(context, begun).await?.step);
-            current(context, "look at the VM", &name).await?
+            current(context, "get the VM", &name).await?
         }
         open_already => open_already?,
     };
     let spec = vm.spec.clone().unwrap_or_default();
     if spec.labels.get(OPEN_LABEL) != Some(&vm.id) {
         return Err(Failure::Usage(format!(
-            "another VM has the name {name}: rename it first"
+            "another VM named {name} already exists: rename it first"
         )));
     }
     // It may have been shut down since it was opened.
@@ -243,10 +244,10 @@ async fn open(context: &Context, which: &WhichBackup) -> Result<(), Failure> {
         progress::to_end(context, starting).await?;
     }
     context.screen.note(&format!(
-        "  look around:     plasmavmc guest exec {name} -- ls /etc\n  \
-           copy a file:     plasmavmc guest cp {name}:/etc/fstab .\n  \
-           without agent:   plasmavmc vm console {name}\n  \
-           when done:       plasmavmc vm delete {name} --force"
+        "  browse files:    plasmavmc guest exec {name} -- ls /etc\n  \
+         copy a file:     plasmavmc guest cp {name}:/etc/fstab .\n  \
+         without agent:   plasmavmc vm console {name}\n  \
+         when done:       plasmavmc vm delete {name} --force"
     ));
     if spec.agent() != AgentPolicy::None {
         reach(context, &name, Milestone::Agent).await?;
@@ -255,7 +256,7 @@ async fn open(context: &Context, which: &WhichBackup) -> Result<(), Failure> {
 }
 
 fn restored(ended: &Operation) -> String {
-    format!("{} is restored: {}", ended.vm_name, ended.step)
+    format!("restored {}: {}", ended.vm_name, ended.step)
 }
 
 async fn restore_cluster(context: &Context, target: String, starts: bool) -> Result<(), Failure> {
@@ -264,10 +265,9 @@ async fn restore_cluster(context: &Context, target: String, starts: bool) -> Res
     answer.notes.iter().for_each(|note| context.screen.note(note));
     let (vms, lost): (Vec<_>, Vec<_>) = answer.vms.into_iter().partition(|vm| !vm.backup.is_empty());
     for vm in lost {
-        context.screen.note(&format!(
-            "VM {} has no backup in this target, and is not restored",
-            vm.name
-        ));
+        context
+            .screen
+            .note(&format!("skipping VM {}: no backup found in this target", vm.name));
     }
     let restore = async |name: &str, vm: plasmavmc_proto::api::MissingVm| {
         let request = RestoreBackupRequest {
@@ -289,7 +289,9 @@ async fn restore_cluster(context: &Context, target: String, starts: bool) -> Res
         restore,
     )
     .await?;
-    context.screen.note("the cluster has everything that is in the backups");
+    context
+        .screen
+        .note("restore complete: the cluster has all objects in the backups");
     Ok(())
 }
 
@@ -312,14 +314,16 @@ async fn add_target(
     } else if url.starts_with("sftp:") {
         let (Some(key), Some(hosts)) = (read(&access.ssh_key)?, read(&access.known_hosts)?) else {
             return Err(Failure::Usage(
-                "SFTP needs --ssh-key and --known-hosts; 'ssh-keyscan HOST' prints the second".to_owned(),
+                "SFTP requires --ssh-key and --known-hosts; get the host keys with 'ssh-keyscan \
+                 HOST'"
+                    .to_owned(),
             ));
         };
         credentials.extend([("ssh_key".to_owned(), key), ("known_hosts".to_owned(), hosts)]);
     }
     let key = read(&access.key_file)?.map(|key| key.trim().to_owned());
     if key.as_deref() == Some("") {
-        return Err(Failure::Usage("the file of the key is empty".to_owned()));
+        return Err(Failure::Usage("the key file is empty".to_owned()));
     }
     let request = AddBackupTargetRequest {
         name,
@@ -337,27 +341,29 @@ async fn target(context: &Context, command: TargetCommand) -> Result<(), Failure
         TargetCommand::Add { name, url, access } => {
             let added = add_target(context, name.clone(), url, access).await?;
             if added.key.is_empty() {
-                return screen.one(&added, || format!("target {name} is open"));
+                return screen.one(&added, || format!("added backup target {name}"));
             }
             screen.note(&format!(
-                "Target {name} is created. This is its key, which is shown only once:"
+                "Created backup target {name}. Its encryption key is shown only once:"
             ));
             screen.one(&added, || added.key.clone())?;
             screen.note(&format!(
-                "Without it, nobody can read the backups once this cluster is lost. Keep it somewhere else, then:\n  \
-                 plasmavmc backup target confirm {name}\n  plasmavmc backup plan set nightly"
+                "If this cluster is lost, the backups cannot be read without this key. Store it \
+                 outside the cluster, then run:\n  \
+                 plasmavmc backup target confirm {name}\n  \
+                 plasmavmc backup plan set nightly"
             ));
         }
         TargetCommand::Confirm { name } => {
-            let key = password::read("The key, from where you keep it: ")?.trim().to_owned();
+            let key = password::read("Enter your saved copy of the key: ")?.trim().to_owned();
             client
                 .ask("confirm the key", ConfirmBackupKeyRequest { name, key })
                 .await?;
-            screen.note("it is the right key");
+            screen.note("key confirmed");
         }
         TargetCommand::List => {
             let targets = client
-                .ask("list the targets", GetBackupSettingsRequest {})
+                .ask("list backup targets", GetBackupSettingsRequest {})
                 .await?
                 .targets;
             screen.list(&targets, || targets_table(&targets, screen.colours))?;
@@ -367,18 +373,19 @@ async fn target(context: &Context, command: TargetCommand) -> Result<(), Failure
                 name,
                 reads_data: read_data,
             };
-            finish(context, client.ask("check the target", request).await?, wait).await?;
+            finish(context, client.ask("check the backup target", request).await?, wait).await?;
         }
         TargetCommand::Remove { name, yes } => {
             if !yes {
                 confirm(&format!(
-                    "Forget target {name}? Only your copy of its key opens it after that."
+                    "Remove backup target {name}? You will need your saved key to access its \
+                     backups again."
                 ))?;
             }
             client
-                .ask("remove the target", RemoveBackupTargetRequest { name })
+                .ask("remove the backup target", RemoveBackupTargetRequest { name })
                 .await?;
-            screen.note("the target is removed; its repository stays as it is");
+            screen.note("removed the backup target; its repository is unchanged");
         }
     }
     Ok(())
@@ -408,9 +415,13 @@ fn plan_of(args: PlanArgs) -> BackupPlan {
 async fn plan(context: &Context, command: PlanCommand) -> Result<(), Failure> {
     let client = &context.client;
     let settings = match command {
-        PlanCommand::Set(args) => client.ask("set the plan", plan_of(args)).await?,
-        PlanCommand::List => client.ask("list the plans", GetBackupSettingsRequest {}).await?,
-        PlanCommand::Delete { name } => client.ask("delete the plan", DeleteBackupPlanRequest { name }).await?,
+        PlanCommand::Set(args) => client.ask("set the backup plan", plan_of(args)).await?,
+        PlanCommand::List => client.ask("list backup plans", GetBackupSettingsRequest {}).await?,
+        PlanCommand::Delete { name } => {
+            client
+                .ask("delete the backup plan", DeleteBackupPlanRequest { name })
+                .await?
+        }
     };
     context
         .screen

@@ -28,7 +28,7 @@ const BACKUP_GOES_ON_WITHIN: Duration = Duration::from_secs(60);
 const ALIVE_WITHIN: Duration = Duration::from_secs(5);
 
 /// What a new key of the cluster means for people.
-const NEW_LOGINS: &str = "Users outside of the hosts then need a new invitation.";
+const NEW_LOGINS: &str = "Remote users will need a new invitation.";
 
 pub async fn run(context: &Context, command: ClusterCommand) -> Result<(), Failure> {
     match command {
@@ -50,7 +50,7 @@ pub async fn run(context: &Context, command: ClusterCommand) -> Result<(), Failu
         ClusterCommand::Remove(args) => remove(context, args).await,
         ClusterCommand::RotateCa { yes } => {
             if !yes {
-                confirm(&format!("Replace the key of the cluster? {NEW_LOGINS}"))?;
+                confirm(&format!("Replace the cluster key? {NEW_LOGINS}"))?;
             }
             rotate(context).await
         }
@@ -63,7 +63,7 @@ pub async fn run(context: &Context, command: ClusterCommand) -> Result<(), Failu
 async fn status(context: &Context) -> Result<ClusterStatus, Failure> {
     context
         .client
-        .ask("ask how the cluster is", ClusterStatusRequest {})
+        .ask("get the cluster status", ClusterStatusRequest {})
         .await
 }
 
@@ -77,17 +77,23 @@ async fn init(context: &Context) -> Result<(), Failure> {
     let server = context.client.only_server("cluster init")?;
     let status = context
         .client
-        .ask(&format!("found a cluster on {server}"), InitRequest {})
+        .ask(&format!("create a cluster on {server}"), InitRequest {})
         .await?;
     show(context, &once_alive(context, status).await)?;
-    context
-        .screen
-        .note("\nFounded. A VM: plasmavmc vm create web --image debian-12. Another host: plasmavmc cluster token");
+    context.screen.note(
+        "\n\
+             Cluster created.\n\
+             Create a VM: plasmavmc vm create web --image debian-12\n\
+             Add a host: plasmavmc cluster token",
+    );
     // The cluster is founded, also if this fails.
-    let link = context.client.ask("make a link", CreateLoginLinkRequest {}).await;
+    let link = context
+        .client
+        .ask("create a login link", CreateLoginLinkRequest {})
+        .await;
     if let Some(url) = link.iter().flat_map(|link| &link.urls).next() {
         context.screen.note(&format!(
-            "The web page: {url}\nThis link works once. 'plasmavmc login --web' prints another one."
+            "Web UI: {url}\nThis link works once. 'plasmavmc login --web' prints a new one."
         ));
     }
     Ok(())
@@ -96,7 +102,7 @@ async fn init(context: &Context) -> Result<(), Failure> {
 async fn join(context: &Context, invitation: &str) -> Result<(), Failure> {
     let server = context.client.only_server("cluster join")?;
     let invitation = invitation_of(invitation)?;
-    let doing = format!("let {server} join the cluster");
+    let doing = format!("join {server} to the cluster");
     let request = JoinRequest {
         invitation: invitation.to_string(),
     };
@@ -110,17 +116,18 @@ async fn join(context: &Context, invitation: &str) -> Result<(), Failure> {
 fn with_next_step(mut failure: Failure, members: &str) -> Failure {
     if let Failure::Answered { answer, .. } = &mut failure {
         let says = |words: &[&str]| words.iter().any(|word| answer.message.contains(*word));
-        let is_unreachable = says(&["transport error", "cannot be reached", "no answer within"]);
-        let is_outdated = says(&["another cluster", "belongs to no cluster"]);
+        let is_unreachable = says(&["transport error", ": unreachable: ", "no response within"]);
+        let is_outdated = says(&["another cluster", "is not part of a cluster"]);
         if is_unreachable {
             answer.remedies.push(format!(
-                "see that plasmavmc-server runs there, and that no firewall keeps this host from {members}"
+                "check that plasmavmc-server is running on the cluster's hosts, and that no \
+                 firewall blocks connections to {members}"
             ));
         }
         if is_unreachable || is_outdated {
             answer.remedies.push(
-                "if the address or the key has changed, print a new invitation on a host of the cluster: plasmavmc \
-                 cluster token"
+                "if the address or the key has changed, create a new invitation on a host of the \
+                 cluster: plasmavmc cluster token"
                     .to_owned(),
             );
         }
@@ -146,7 +153,7 @@ async fn token(context: &Context, args: TokenArgs) -> Result<(), Failure> {
         valid_s,
         uses: args.uses,
     };
-    let made = context.client.ask("make a token", request).await?;
+    let made = context.client.ask("create a token", request).await?;
     if context.screen.quiet {
         return show::print(&made.invitation);
     }
@@ -156,7 +163,7 @@ async fn token(context: &Context, args: TokenArgs) -> Result<(), Failure> {
             uses => format!("each of {uses} new hosts"),
         };
         format!(
-            "On {hosts}, as root, until {}:\n\n  plasmavmc cluster join {}",
+            "On {hosts}, run as root (valid until {}):\n\n  plasmavmc cluster join {}",
             clock_time(made.expires_at_ms),
             made.invitation
         )
@@ -166,7 +173,7 @@ async fn token(context: &Context, args: TokenArgs) -> Result<(), Failure> {
 async fn backup(context: &Context, file: &Path) -> Result<(), Failure> {
     let not_written = |error| Failure::io(format!("write {}", file.display()), error);
     let mut backup = PrivateFile::create(file).map_err(not_written)?;
-    let doing = "back the cluster up";
+    let doing = "back up the cluster";
     let broke_off = |why: String| Failure::BrokeOff {
         doing: "the backup".to_owned(),
         why,
@@ -179,14 +186,14 @@ async fn backup(context: &Context, file: &Path) -> Result<(), Failure> {
             Ok(Err(status)) if may_go_on(&status) => return Err(broke_off(status.message().to_owned())),
             Ok(Err(status)) => return Err(Failure::refused(doing, &status)),
             Err(_) => {
-                let why = format!("the server did not go on for {} s", BACKUP_GOES_ON_WITHIN.as_secs());
+                let why = format!("the server did not respond for {} s", BACKUP_GOES_ON_WITHIN.as_secs());
                 return Err(broke_off(why));
             }
         }
     }
     backup.keep().map_err(not_written)?;
     context.screen.note(&format!(
-        "saved to {}; a new cluster is made from it with: plasmavmc-server recover",
+        "saved to {}; to create a new cluster from this file: plasmavmc-server recover",
         file.display()
     ));
     Ok(())
@@ -195,15 +202,15 @@ async fn backup(context: &Context, file: &Path) -> Result<(), Failure> {
 async fn remove(context: &Context, args: RemoveArgs) -> Result<(), Failure> {
     if !args.yes {
         let dead = if args.dead || args.stolen {
-            ", which is off and will never come back,"
+            ", which is permanently powered off,"
         } else {
             ""
         };
         let key = match args.stolen {
-            true => format!(" This also replaces the key of the cluster. {NEW_LOGINS}"),
+            true => format!(" This also replaces the cluster key. {NEW_LOGINS}"),
             false => String::new(),
         };
-        confirm(&format!("Take host {}{dead} out of the cluster?{key}", args.host))?;
+        confirm(&format!("Remove host {}{dead} from the cluster?{key}", args.host))?;
     }
     let request = RemoveHostRequest {
         id: args.host.clone(),
@@ -211,7 +218,7 @@ async fn remove(context: &Context, args: RemoveArgs) -> Result<(), Failure> {
     };
     let status = context
         .client
-        .ask(&format!("take host {} out", args.host), request)
+        .ask(&format!("remove host {}", args.host), request)
         .await?;
     show(context, &status)?;
     match args.stolen {
@@ -221,11 +228,13 @@ async fn remove(context: &Context, args: RemoveArgs) -> Result<(), Failure> {
 }
 
 async fn rotate(context: &Context) -> Result<(), Failure> {
-    let doing = "replace the key of the cluster";
+    let doing = "replace the cluster key";
     context.client.ask(doing, RotateAuthorityRequest {}).await?;
     context.screen.note(
-        "\nThe cluster has a new key, and the old one is worth nothing any more. For each user outside of the hosts, \
-         print a new invitation: plasmavmc user remove NAME, then plasmavmc user add NAME --role ROLE",
+        "\n\
+         The cluster has a new key, and the old key is no longer valid. Create a new invitation \
+         for each remote user: plasmavmc user remove NAME, then plasmavmc user add NAME --role \
+         ROLE",
     );
     Ok(())
 }
@@ -244,7 +253,9 @@ async fn set_timings(context: &Context, args: TimingsArgs) -> Result<(), Failure
         .screen
         .one(&answer, || timings_table(&answer, context.screen.colours))?;
     context.screen.note(
-        "\nHosts take them up with their next heartbeats: plasmavmc cluster status names those that have not yet",
+        "\n\
+         Each host applies the new timings with its next heartbeat. To see which hosts are \
+         pending: plasmavmc cluster status",
     );
     Ok(())
 }
@@ -256,7 +267,7 @@ async fn ssh_keys(context: &Context, args: SshKeysArgs) -> Result<(), Failure> {
     }
     let mut known = context
         .client
-        .ask("ask for the SSH keys", SetSshKeysRequest::default())
+        .ask("get the SSH keys", SetSshKeysRequest::default())
         .await?;
     for given in &args.remove {
         let is_meant = |key: &&String| *key == given || comment_of(key) == Some(given.as_str());
@@ -264,7 +275,7 @@ async fn ssh_keys(context: &Context, args: SshKeysArgs) -> Result<(), Failure> {
         change.remove.extend(known.ssh_keys.iter().filter(is_meant).cloned());
         if change.remove.len() == before {
             return Err(Failure::Usage(format!(
-                "the cluster has no SSH key {given}: 'plasmavmc cluster ssh-keys' shows those it has"
+                "SSH key {given} not found: 'plasmavmc cluster ssh-keys' lists the cluster's keys"
             )));
         }
     }
@@ -274,7 +285,7 @@ async fn ssh_keys(context: &Context, args: SshKeysArgs) -> Result<(), Failure> {
     if known.ssh_keys.is_empty() {
         context
             .screen
-            .note("no SSH keys: new VMs get those of the person who creates them");
+            .note("no SSH keys: new VMs get the keys of the user who creates them");
     }
     context.screen.one(&known, || known.ssh_keys.join("\n"))
 }
@@ -289,16 +300,16 @@ mod tests {
     fn a_host_that_finds_no_member_of_the_cluster_is_told_what_to_do() {
         let check = |reason: &str, remedies: usize| {
             let status = Status::failed_precondition(format!("10.0.0.1:50051: {reason}"));
-            let failure = with_next_step(Failure::refused("let h2 join the cluster", &status), "10.0.0.1:50051");
+            let failure = with_next_step(Failure::refused("join h2 to the cluster", &status), "10.0.0.1:50051");
             let text = failure.for_people();
             assert!(text.contains(reason), "{text}");
             assert_eq!(text.matches("->").count(), remedies, "{text}");
         };
         check("transport error: Connection refused (os error 111)", 2);
-        check("it cannot be reached: Network is unreachable (os error 101)", 2);
-        check("the server there belongs to no cluster", 1);
+        check("unreachable: Network is unreachable (os error 101)", 2);
+        check("the remote server is not part of a cluster", 1);
         check(
-            "the cluster has a host h2 already: start this server with another --name",
+            "host h2 already exists in the cluster: start this server with another --name",
             0,
         );
     }

@@ -19,9 +19,7 @@ pub async fn run(context: &Context, args: EventsArgs) -> Result<(), Failure> {
     if !args.follow {
         let past = past(context, &args, args.from, PAST_IS_OVER_AFTER).await?;
         if past.is_empty() {
-            context
-                .screen
-                .note("nothing that is still known; -f shows what happens from now on");
+            context.screen.note("no recent events; use -f to follow new events");
         }
         return past.iter().try_for_each(show);
     }
@@ -35,7 +33,7 @@ pub async fn run(context: &Context, args: EventsArgs) -> Result<(), Failure> {
         match resumed(&context.client, "follow the events", from, request, each).await? {
             End::Enough => return Ok(()),
             End::Ended => {
-                let why = "the server has ended it".to_owned();
+                let why = "the server closed the stream".to_owned();
                 return Err(Failure::BrokeOff {
                     doing: "following the events".to_owned(),
                     why,
@@ -44,7 +42,7 @@ pub async fn run(context: &Context, args: EventsArgs) -> Result<(), Failure> {
             End::Compacted if from == 0 => return Ok(()),
             End::Compacted => {
                 context.screen.note(&format!(
-                    "what happened since revision {from} is no longer known; from now on:"
+                    "events since revision {from} are no longer available; showing new events:"
                 ));
                 from = 0;
             }
@@ -70,7 +68,7 @@ pub async fn past(
 ) -> Result<Vec<Event>, Failure> {
     let now = context
         .client
-        .ask("ask for the revision", ClusterStatusRequest {})
+        .ask("get the current revision", ClusterStatusRequest {})
         .await?
         .revision;
     let mut events = Vec::new();
@@ -81,7 +79,7 @@ pub async fn past(
         match read_past(context, args, begin, now, silence, &mut events).await? {
             End::Compacted if from.is_none() && back > 1 => back /= 2,
             End::Compacted => {
-                let oldest = "the store does not go back so far; leave --from out".to_owned();
+                let oldest = "events from that revision are no longer available; omit --from".to_owned();
                 return if from.is_some() {
                     Err(Failure::Usage(oldest))
                 } else {

@@ -6,20 +6,20 @@ use crate::show;
 const TEXT: &str = "\
 PlasmaVMC runs virtual machines on a handful of hosts. First steps, as root:
 
-  1  plasmavmc doctor                              check this machine
+  1  plasmavmc doctor                              check this host
   2  plasmavmc cluster init                        create a cluster, on the first host
   3  plasmavmc cluster token                       show the command that adds another host
   4  plasmavmc cluster status                      show the hosts and their state
   5  plasmavmc vm create hello --image debian-12   create a VM that runs Debian
   6  plasmavmc vm ssh hello                        log in to it
      plasmavmc vm list                             show all VMs
-     plasmavmc vm console hello                    open its terminal; Ctrl-] leaves it
-     plasmavmc vm explain hello                    show why it is in its state
+     plasmavmc vm console hello                    open its console; Ctrl-] detaches
+     plasmavmc vm explain hello                    explain its state and placement
      plasmavmc vm delete hello --force             delete it
-     plasmavmc user add alice --role operator      let somebody use the cluster from another machine
+     plasmavmc user add alice --role operator      add a user for remote access
 
-Commands go to the cluster that you are logged in to, or else to the server of this machine.
-Every command shows its options and examples: plasmavmc --help, plasmavmc vm create --help.";
+Commands go to the cluster that you are logged in to, or else to the local server.
+For options and examples: plasmavmc --help, plasmavmc vm create --help.";
 
 pub fn print() -> Result<(), Failure> {
     show::print(TEXT)

@@ -30,7 +30,7 @@ pub async fn run(context: &Context, command: HostCommand) -> Result<(), Failure>
                 .list(&hosts, || hosts_table(&hosts, context.screen.colours))
         }
         HostCommand::Get { host } => {
-            let doing = format!("look at host {host}");
+            let doing = format!("get host {host}");
             show(context, &client.ask(&doing, GetHostRequest { id: host }).await?)
         }
         HostCommand::Drain {
@@ -44,13 +44,18 @@ pub async fn run(context: &Context, command: HostCommand) -> Result<(), Failure>
                 maintenance,
                 migrations: Some(if no_migrate { 0 } else { parallel.into() }),
             };
-            let remains = format!("the drain goes on. To end it: plasmavmc host activate {}", request.id);
+            let remains = format!(
+                "the drain continues. To cancel it: plasmavmc host activate {}",
+                request.id
+            );
             let host = interruptible(context, &remains, drain(context, request)).await?;
             show(context, &host)?;
             if !no_migrate {
                 let name = &host.name;
                 context.screen.note(&format!(
-                    "\n{name} is empty. To fill it again: plasmavmc host activate {name}, then plasmavmc cluster balance"
+                    "\n\
+                     {name} is empty. To return it to service: plasmavmc host activate {name}, \
+                     then plasmavmc cluster balance"
                 ));
             }
             note_replicas(context, &host.name).await?;
@@ -72,7 +77,7 @@ pub async fn run(context: &Context, command: HostCommand) -> Result<(), Failure>
 }
 
 pub async fn predict_loss(context: &Context, host: String) -> Result<(), Failure> {
-    let doing = format!("predict the loss of host {host}");
+    let doing = format!("simulate the failure of host {host}");
     let fates = context
         .client
         .ask(&doing, PredictHostLossRequest { id: host })
@@ -169,7 +174,8 @@ async fn prepare_shutdown(
     };
     if !no_wait && host.mode() == host::Mode::ShuttingDown {
         let remains = format!(
-            "its VMs go on leaving. To end that: plasmavmc host activate {}",
+            "the host's VMs are still being moved or stopped. To cancel: plasmavmc host activate \
+             {}",
             host.name
         );
         host = interruptible(
@@ -197,12 +203,13 @@ async fn power_off_locally(
         if left == 0 || within.is_none_or(|within| begun.elapsed() > within + GRACE) {
             break left;
         }
-        line.say(format!("there is no quorum; guests that have yet to power off: {left}"));
+        line.say(format!("no quorum; waiting for guests to power off: {left}"));
         sleep(LOOK_EVERY).await;
     };
     drop(line);
     context.screen.note(&format!(
-        "there is no quorum, so no VM was moved. The guests of this host were asked to power off; still executing: {left}"
+        "the cluster has no quorum, so no VM was moved. A shutdown request was sent to the guests \
+         on this host; still running: {left}"
     ));
     Ok(())
 }
@@ -235,8 +242,8 @@ async fn note_replicas(context: &Context, host: &str) -> Result<(), Failure> {
     let names: Vec<String> = all.filter(needs_it).map(|vm| vm.name).collect();
     if !names.is_empty() {
         context.screen.note(&format!(
-            "without {host}, these VMs have no replica yet: {}. If another host can take it, they get one by themselves: \
-             'plasmavmc vm get VM' shows how far that is",
+            "without {host}, these VMs have no replica yet: {}. Replicas are created \
+             automatically if another host has capacity: 'plasmavmc vm get VM' shows the progress",
             names.join(", ")
         ));
     }
@@ -268,7 +275,7 @@ async fn note_snapshots(context: &Context, host: &str) -> Result<(), Failure> {
 async fn wait_until_empty(context: &Context, mut host: Host, within: Duration) -> Result<Host, Failure> {
     let begun = Instant::now();
     let mut line = StepLine::new(&context.screen);
-    let doing = format!("see what is left on host {}", host.name);
+    let doing = format!("list the remaining VMs on host {}", host.name);
     loop {
         let left = vms_on(context, &host.name).await?.into_iter();
         let left: Vec<String> = left.map(|vm| vm.name).collect();
@@ -287,7 +294,7 @@ async fn wait_until_empty(context: &Context, mut host: Host, within: Duration) -
             });
         }
         if !left.is_empty() {
-            line.say(format!("{} has yet to be rid of {}", host.name, left.join(", ")));
+            line.say(format!("waiting for VMs to leave {}: {}", host.name, left.join(", ")));
         }
         sleep(LOOK_EVERY).await;
     }

@@ -43,12 +43,16 @@ pub async fn login(context: &Context, invitation: &str) -> Result<(), Failure> {
 
 /// Prints a link that logs a browser in.
 pub async fn web(context: &Context) -> Result<(), Failure> {
-    let link = context.client.ask("make a link", CreateLoginLinkRequest {}).await?;
+    let link = context
+        .client
+        .ask("create a login link", CreateLoginLinkRequest {})
+        .await?;
     context
         .screen
         .one(&link, || link.urls.first().cloned().unwrap_or_default())?;
     context.screen.note(
-        "It works once, within 15 minutes. Your browser warns of the certificate, which the cluster has made itself.",
+        "This link works once and expires in 15 minutes. Your browser will show a warning because \
+         the certificate is issued by the cluster's own CA.",
     );
     Ok(())
 }
@@ -62,20 +66,20 @@ pub fn logout(context: &Context) -> Result<(), Failure> {
     };
     logins::save(&kept)?;
     context.screen.note(&format!(
-        "logged out. The invitation stays valid for as long as the user is there; an admin ends that with: plasmavmc \
-         user remove {}",
+        "logged out. The invitation stays valid while the user exists; an admin can revoke it \
+         with: plasmavmc user remove {}",
         login.id
     ));
     if let Some(server) = kept.last().and_then(|login| login.servers.first()) {
         context.screen.note(&format!(
-            "commands now go to the cluster of {server}, where you are logged in too"
+            "now using the cluster of {server}, where you are also logged in"
         ));
     }
     Ok(())
 }
 
 pub async fn whoami(context: &Context) -> Result<(), Failure> {
-    let me = context.client.ask("ask who you are", WhoAmIRequest {}).await?;
+    let me = context.client.ask("get the current user", WhoAmIRequest {}).await?;
     show(context, &me)
 }
 

@@ -30,7 +30,7 @@ pub fn load() -> Result<Vec<Invitation>, Failure> {
 }
 
 pub fn save(logins: &[Invitation]) -> Result<(), Failure> {
-    let missing = || Failure::Usage("HOME is not set, so there is no place for the login; set it".to_owned());
+    let missing = || Failure::Usage("cannot save the login: HOME is not set".to_owned());
     let path = path().ok_or_else(missing)?;
     let lines: String = logins.iter().map(|login| format!("{login}\n")).collect();
     let written = path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| {

@@ -20,7 +20,7 @@ pub fn pages(dir: &Path, screen: Screen) -> Result<(), Failure> {
     std::fs::create_dir_all(dir).map_err(|error| Failure::io(doing(), error))?;
     clap_mangen::generate_to(Cli::command(), dir).map_err(|error| Failure::io(doing(), error))?;
     screen.note(&format!(
-        "written; read them with: man -l {}",
+        "manual pages written; read them with: man -l {}",
         dir.join("plasmavmc.1").display()
     ));
     Ok(())

@@ -21,7 +21,7 @@ const BEGINS_WITHIN: Duration = Duration::from_secs(60);
 /// Shows how the cluster migrates the VMs of a host. Returns the host when only VMs are left that stay.
 pub async fn follow(context: &Context, mut host: Host) -> Result<Host, Failure> {
     let mut line = StepLine::new(&context.screen);
-    let doing = format!("follow the VMs that leave host {}", host.name);
+    let doing = format!("follow the migrations from host {}", host.name);
     let mut advanced = Instant::now();
     loop {
         let moving: Vec<&LeavingVm> = host.leaving.iter().filter(|vm| vm.state() != State::Stays).collect();
@@ -29,8 +29,8 @@ pub async fn follow(context: &Context, mut host: Host) -> Result<Host, Failure> 
         if first.state() == State::Migrates {
             advanced = Instant::now();
         } else if advanced.elapsed() > BEGINS_WITHIN {
-            let why = "the leader begins no migration. Its version may be too old".to_owned();
-            let doing = format!("emptying host {}", host.name);
+            let why = "the leader did not start a migration. Its version may be too old".to_owned();
+            let doing = format!("draining host {}", host.name);
             return Err(Failure::BrokeOff { doing, why });
         }
         let left = format!("migrating the VMs of {}, {} left", host.name, moving.len());
@@ -64,7 +64,7 @@ async fn outcome(context: &Context, vm: &str) -> Option<String> {
     };
     let newest = context
         .client
-        .ask("ask for an operation", request)
+        .ask("get the operation", request)
         .await
         .ok()?
         .operations
@@ -78,17 +78,13 @@ pub async fn balance(context: &Context, apply: bool, per_hour: Option<u32>) -> R
     let plan: BalancePlan = match per_hour {
         Some(moves_per_hour) => {
             client
-                .ask("set the balancing", SetBalancingRequest { moves_per_hour })
+                .ask("configure automatic balancing", SetBalancingRequest { moves_per_hour })
                 .await?
         }
-        None => {
-            client
-                .ask("plan how to balance the hosts", PlanBalanceRequest {})
-                .await?
-        }
+        None => client.ask("get the balancing plan", PlanBalanceRequest {}).await?,
     };
     screen.one(&plan, || match plan.moves.as_slice() {
-        [] => "no migration would make the hosts more even".to_owned(),
+        [] => "no migration would improve the balance".to_owned(),
         moves => moves_table(moves, screen.colours),
     })?;
     if apply {
@@ -100,12 +96,12 @@ pub async fn balance(context: &Context, apply: bool, per_hour: Option<u32>) -> R
     } else if plan.moves_per_hour > 0 {
         let most = plan.moves_per_hour;
         screen.note(&format!(
-            "the cluster balances itself, with up to {most} migrations in an hour"
+            "automatic balancing is enabled, with up to {most} migrations per hour"
         ));
     } else if per_hour.is_some() {
-        screen.note("the cluster does not balance itself");
+        screen.note("automatic balancing is disabled");
     } else if !plan.moves.is_empty() {
-        screen.note("\nNothing was moved. To do it: plasmavmc cluster balance --apply");
+        screen.note("\nNothing was moved. To apply this plan: plasmavmc cluster balance --apply");
     }
     let hosts = client.ask("list hosts", ListHostsRequest::default()).await?.hosts;
     for name in hosts
@@ -113,7 +109,9 @@ pub async fn balance(context: &Context, apply: bool, per_hour: Option<u32>) -> R
         .filter(|host| host.mode() != Mode::Active)
         .map(|host| &host.name)
     {
-        screen.note(&format!("{name} takes no VMs until: plasmavmc host activate {name}"));
+        screen.note(&format!(
+            "{name} accepts no VMs until you run: plasmavmc host activate {name}"
+        ));
     }
     Ok(())
 }

@@ -20,8 +20,8 @@ pub async fn run(context: &Context, command: NetworkCommand) -> Result<(), Failu
             let colours = context.screen.colours;
             context.screen.list(&networks, || networks_table(&networks, colours))?;
             if networks.iter().any(|network| !network.cards.is_empty()) {
-                let note = "a VM on the network card of its host does not reach this host; on a bridge it does: \
-                            sudo plasmavmc-server setup-bridge";
+                let note = "a VM attached directly to its host's network card cannot reach that host; to \
+                     use a bridge instead: sudo plasmavmc-server setup-bridge";
                 context.screen.note(note);
             }
             Ok(())
@@ -62,7 +62,7 @@ pub async fn run(context: &Context, command: NetworkCommand) -> Result<(), Failu
             let doing = format!("delete network {name}");
             let request = DeleteNetworkRequest { name: name.clone() };
             client.ask(&doing, request).await?;
-            context.screen.note(&format!("network {name} is deleted"));
+            context.screen.note(&format!("deleted network {name}"));
             Ok(())
         }
     }

@@ -17,7 +17,7 @@ pub async fn run(context: &Context, command: OpCommand) -> Result<(), Failure> {
         OpCommand::Get { id } => {
             let operation = context
                 .client
-                .ask("look at the operation", GetOperationRequest { id })
+                .ask("get the operation", GetOperationRequest { id })
                 .await?;
             show(context, &operation)
         }
@@ -52,7 +52,7 @@ async fn list(context: &Context, args: OpListArgs) -> Result<(), Failure> {
         context.screen.note(if args.all {
             "no operations"
         } else {
-            "nothing is under way; --all shows what has ended"
+            "no operations in progress; --all includes finished operations"
         });
     }
     let screen = &context.screen;

@@ -15,7 +15,7 @@ pub fn read(prompt: &str) -> Result<String, Failure> {
     };
     read.map_err(|error| Failure::io("read the password", error))?;
     match line.trim_end_matches(['\r', '\n']) {
-        "" => Err(Failure::Usage("no password was given".to_owned())),
+        "" => Err(Failure::Usage("no password was entered".to_owned())),
         password => Ok(password.to_owned()),
     }
 }
@@ -23,8 +23,10 @@ pub fn read(prompt: &str) -> Result<String, Failure> {
 /// The same, twice at a terminal.
 pub fn read_new() -> Result<String, Failure> {
     let password = read("New password: ")?;
-    match stdin().is_terminal() && read("The same again: ")? != password {
-        true => Err(Failure::Usage("the passwords differ; nothing was changed".to_owned())),
+    match stdin().is_terminal() && read("Retype new password: ")? != password {
+        true => Err(Failure::Usage(
+            "the passwords do not match; nothing was changed".to_owned(),
+        )),
         false => Ok(password),
     }
 }

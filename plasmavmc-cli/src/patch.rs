@@ -38,7 +38,7 @@ pub async fn run(context: &Context, args: PatchArgs) -> Result<(), Failure> {
     let operation = context.client.ask("patch guests", request).await?;
     if operation.items.iter().any(|item| item.vm_id == own.id) {
         context.screen.note(&format!(
-            "this command runs in {}, which therefore comes last and is not rebooted",
+            "this command is running in {}, so that VM is patched last and is not rebooted",
             own.name
         ));
     }

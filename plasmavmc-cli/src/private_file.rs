@@ -18,7 +18,7 @@ impl PrivateFile {
     pub fn create(path: &Path) -> io::Result<Self> {
         // Replacing a device such as /dev/stdout would damage the system.
         if fs::symlink_metadata(path).is_ok_and(|found| !found.is_file()) {
-            return Err(io::Error::other("it exists, and is not a regular file"));
+            return Err(io::Error::other("the path exists and is not a regular file"));
         }
         let mut partial = OsString::from(path);
         partial.push(".partial");

@@ -49,9 +49,10 @@ pub async fn finish(
 
 /// Prints how to wait for an operation.
 pub fn detach(context: &Context, operation: &Operation) -> Result<(), Failure> {
-    context
-        .screen
-        .note(&format!("not waited for; plasmavmc op wait {}", operation.id));
+    context.screen.note(&format!(
+        "running in the background; to wait: plasmavmc op wait {}",
+        operation.id
+    ));
     context.screen.one(operation, || operation.id.clone())
 }
 
@@ -161,7 +162,7 @@ async fn watch(context: &Context, last: &mut Operation, line: &mut StepLine) -> 
             Err(failure) => return Err(failure),
         }
         if heard.elapsed() >= RECONNECT_WITHIN {
-            let why = format!("nothing was heard for {} s", RECONNECT_WITHIN.as_secs());
+            let why = format!("no server responded for {} s", RECONNECT_WITHIN.as_secs());
             return Err(Failure::BrokeOff { doing, why });
         }
         tokio::time::sleep(RECONNECT_PAUSE).await;
@@ -264,14 +265,16 @@ impl Drop for StepLine {
 fn step_text(operation: &Operation) -> String {
     let is_start = operation.image.is_empty() && matches!(operation.kind.as_str(), "create" | "start");
     let step = match (operation.step.as_str(), operation.state()) {
-        ("", State::Pending) if is_start || !operation.image.is_empty() => "waiting for a host to take it",
-        ("", State::Pending) => "not begun yet",
-        ("", _) => "under way",
+        ("", State::Pending) if is_start || !operation.image.is_empty() => "waiting for a host",
+        ("", State::Pending) => "queued",
+        ("", _) => "in progress",
         (step, _) => step,
     };
-    let is_kept_waiting = ["no host ", "waits for "].iter().any(|why| step.starts_with(why));
+    let is_kept_waiting = ["no host ", "no suitable host", "waiting for "]
+        .iter()
+        .any(|why| operation.step.starts_with(why));
     let more = match operation.cancel_requested {
-        true => " (to be cancelled)",
+        true => " (cancelling)",
         false if is_start && is_kept_waiting => "; Ctrl-C leaves the VM waiting",
         false => "",
     };
@@ -299,14 +302,14 @@ mod tests {
     fn a_step_is_told_in_one_line_with_what_the_vm_waits_for() {
         let table = [
             ("stop", "asking\nthe agent", "stop web: asking the agent"),
-            ("stop", "", "stop web: not begun yet"),
-            ("delete", "", "delete web: not begun yet"),
-            ("start", "", "start web: waiting for a host to take it"),
+            ("stop", "", "stop web: queued"),
+            ("delete", "", "delete web: queued"),
+            ("start", "", "start web: waiting for a host"),
             ("create", "placed on h1", "create web: placed on h1"),
             (
                 "create",
-                "no host fits: h1: needs 32 vcpus, 4 of 4 free",
-                "create web: no host fits: h1: needs 32 vcpus, 4 of 4 free; Ctrl-C leaves the VM waiting",
+                "no suitable host: h1: needs 32 vcpus, 4 of 4 free",
+                "create web: no suitable host: h1: needs 32 vcpus, 4 of 4 free; Ctrl-C leaves the VM waiting",
             ),
         ];
         for (kind, step, expected) in table {

@@ -65,7 +65,8 @@ fn with_tip(mut error: clap::Error) -> clap::Error {
         _ => return error,
     };
     let tip = format!(
-        "this is a command of the server, for the host that it runs on: 'plasmavmc-server {typed} --help' shows how"
+        "this is a server command that must be run on the host: see 'plasmavmc-server {typed} \
+         --help'"
     );
     error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     error

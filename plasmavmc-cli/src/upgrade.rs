@@ -20,7 +20,8 @@ use crate::vm::{confirm, is_asked};
 
 const PIECE_BYTES: usize = 256 * 1024;
 
-const IS_AWAY: &str = "it does not answer, so nothing was installed. To go on without it, name the others with --host";
+const IS_AWAY: &str = "the host is unreachable, so nothing was installed. To skip it, specify the other hosts with \
+     --host";
 
 struct Upgrade<'a> {
     context: &'a Context,
@@ -32,7 +33,9 @@ struct Upgrade<'a> {
 pub async fn run(context: &Context, args: UpgradeArgs) -> Result<(), Failure> {
     if !args.yes && !is_asked() {
         return Err(Failure::Usage(
-            "an upgrade cannot be undone, and there is no terminal to ask at: add --yes".to_owned(),
+            "an upgrade cannot be undone and requires confirmation, but no terminal is available: \
+             add --yes"
+                .to_owned(),
         ));
     }
     let file = tokio::fs::read(&args.file).await;
@@ -67,9 +70,9 @@ pub async fn run(context: &Context, args: UpgradeArgs) -> Result<(), Failure> {
         request_id: context.request_id(),
     };
     match progress::to_end(context, context.client.ask("upgrade", request).await?).await {
-        Ok(ended) => context
-            .screen
-            .one(&ended, || format!("version {version} runs on {}", names.join(", "))),
+        Ok(ended) => context.screen.one(&ended, || {
+            format!("version {version} is running on {}", names.join(", "))
+        }),
         Err(failure) => Err(failed_host(context, &failure).await.unwrap_or(failure)),
     }
 }
@@ -86,7 +89,7 @@ async fn failed_host(context: &Context, failure: &Failure) -> Option<Failure> {
     let host = context
         .client
         .ask(
-            "look at the host",
+            "get the host",
             GetHostRequest {
                 id: item.subject.clone(),
             },
@@ -113,7 +116,7 @@ async fn selected(context: &Context, named: &[String]) -> Result<Vec<Host>, Fail
         ids.push(client.ask("upgrade", GetHostRequest { id: name.clone() }).await?.id);
     }
     hosts.retain(|host| named.is_empty() || ids.contains(&host.id));
-    let status = client.ask("ask how the cluster is", ClusterStatusRequest {}).await?;
+    let status = client.ask("get the cluster status", ClusterStatusRequest {}).await?;
     let is_away = |host: &&Host| !status.members.iter().any(|it| it.name == host.name && it.is_reachable);
     if let Some(host) = hosts.iter().find(is_away) {
         return Err(problem(host, IS_AWAY));
@@ -139,7 +142,7 @@ impl Upgrade<'_> {
             return Ok(known);
         }
         let mut line = StepLine::new(&self.context.screen);
-        line.say(format!("{}: gets the package, and checks it", host.name));
+        line.say(format!("{}: uploading and verifying the package", host.name));
         let mut package = Some(self.request(host));
         let pieces = file
             .chunks(PIECE_BYTES)

@@ -35,7 +35,7 @@ pub async fn run(context: &Context, command: UserCommand) -> Result<(), Failure>
             let screen = &context.screen;
             screen.list(&users, || users_table(&users, screen.colours))?;
             if users.is_empty() {
-                screen.note("no users; on a host, root needs none");
+                screen.note("no users; root on a cluster host does not need to log in");
             }
             Ok(())
         }
@@ -50,9 +50,9 @@ pub async fn run(context: &Context, command: UserCommand) -> Result<(), Failure>
                 .ask(&format!("set the password of {name}"), request)
                 .await?;
             let now = if none {
-                "has no password any more"
+                "no longer has a password"
             } else {
-                "can log in to the web page with it"
+                "can now log in to the web UI with this password"
             };
             context.screen.note(&format!("{name} {now}"));
             Ok(())
@@ -61,7 +61,7 @@ pub async fn run(context: &Context, command: UserCommand) -> Result<(), Failure>
             let doing = format!("remove user {name}");
             let request = DeleteUserRequest { name: name.clone() };
             context.client.ask(&doing, request).await?;
-            context.screen.note(&format!("user {name} is removed"));
+            context.screen.note(&format!("removed user {name}"));
             Ok(())
         }
     }
@@ -86,8 +86,9 @@ async fn add(context: &Context, request: CreateUserRequest) -> Result<(), Failur
     }
     context.screen.one(&made, || {
         format!(
-            "Now {name} can log in, from any machine that reaches the cluster:\n\n  plasmavmc login {}\n\nWhoever has \
-             this line is {name} for the cluster. It is not shown again.",
+            "{name} can now log in from any computer that can reach the cluster:\n\n  \
+             plasmavmc login {}\n\n\
+             Anyone with this invitation can act as {name}. It will not be shown again.",
             made.invitation
         )
     })

@@ -35,10 +35,10 @@ async fn list(context: &Context, request: ListVolumesRequest) -> Result<(), Fail
         .map(|volume| (volume.take_over.as_str(), volume.vm.as_str()))
         .collect();
     for (options, vm) in kept {
-        screen.note(&format!("to give the kept disks of {vm} to a new VM: {options}"));
+        screen.note(&format!("to attach the kept disks of {vm} to a new VM: {options}"));
     }
     for missing in &listed.missing {
-        screen.note(&format!("some volumes are missing: {missing}"));
+        screen.note(&format!("the list is incomplete: {missing}"));
     }
     Ok(())
 }
@@ -46,13 +46,13 @@ async fn list(context: &Context, request: ListVolumesRequest) -> Result<(), Fail
 async fn delete(context: &Context, volumes: Vec<(String, String)>, yes: bool) -> Result<(), Failure> {
     if !yes {
         let names: Vec<String> = volumes.iter().map(|(pool, name)| format!("{pool}/{name}")).collect();
-        confirm(&format!("Delete {} for good?", names.join(", ")))?;
+        confirm(&format!("Permanently delete {}?", names.join(", ")))?;
     }
     for (pool, name) in volumes {
         let volume = format!("{pool}/{name}");
         let request = DeleteVolumeRequest { pool, name };
         context.client.ask(&format!("delete volume {volume}"), request).await?;
-        context.screen.note(&format!("volume {volume} is deleted"));
+        context.screen.note(&format!("deleted volume {volume}"));
     }
     Ok(())
 }

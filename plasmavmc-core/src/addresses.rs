@@ -49,7 +49,10 @@ pub fn with_addresses(view: &ClusterView, spec: &VmSpec, vm: Option<VmId>, skipp
                     .iter()
                     .any(|other| other.reserved().as_ref() == Some(&address));
                 let refusal = match is_repeated {
-                    true => Some(format!("is {}, which another card of the VM has", address.address)),
+                    true => Some(format!(
+                        "is {}, which is already used by another network card of the VM",
+                        address.address
+                    )),
                     false => refusal(view, private, &address, owner(&address)),
                 };
                 checks.require(refusal.is_none(), field, || refusal.unwrap_or_default());
@@ -66,7 +69,10 @@ pub fn with_addresses(view: &ClusterView, spec: &VmSpec, vm: Option<VmId>, skipp
                         nic.address = Some(free.address);
                         taken.insert(free);
                     }
-                    None => checks.refuse(field, format!("cannot be chosen: all of {} are taken", private.subnet)),
+                    None => checks.refuse(
+                        field,
+                        format!("cannot be assigned: no free address in {}", private.subnet),
+                    ),
                 }
             }
         }
@@ -87,7 +93,7 @@ fn refuse_taken_macs(view: &ClusterView, spec: &VmSpec, vm: Option<VmId>, checks
         let holders: Vec<VmId> = holders_of(view, nic.mac).collect();
         if let Some(holder) = holders.first().filter(|_| vm.is_none_or(|vm| !holders.contains(&vm))) {
             let problem = format!(
-                "is {}, which VM {} has: leave it out to get a free one",
+                "is {}, which is already used by VM {}: omit it to generate a new one",
                 nic.mac,
                 view.vm_name(*holder)
             );
@@ -117,14 +123,20 @@ pub fn refuse_change(vm: &VmView, wanted: &VmSpec) -> Result<(), Rejection> {
     };
     let name = &spec.name;
     let message = format!(
-        "VM {name} is not off, and its guest uses {address}, the address of card {card}, until its next start: stop \
-         the VM first"
+        "VM {name} is not stopped, and uses address {address} on network card {card} until its \
+         next start: stop the VM first"
     );
     Err(lifecycle::refusal(Code::FailedPrecondition, "VM_RUNNING", message))
 }
 
 fn refusal(view: &ClusterView, private: &Private, address: &NetworkAddress, owner: Option<VmId>) -> Option<String> {
-    let taken = |owner| format!("is {}, which VM {} has", address.address, view.vm_name(owner));
+    let taken = |owner| {
+        format!(
+            "is {}, which is already used by VM {}",
+            address.address,
+            view.vm_name(owner)
+        )
+    };
     private.refusal(address.address).or_else(|| owner.map(taken))
 }
 
@@ -195,11 +207,14 @@ mod tests {
     fn an_address_that_is_taken_outside_or_of_another_kind_is_refused() {
         let view = cluster().view;
         let table = [
-            (vec![("private", Some("10.90.1.10"))], "which VM vm1 has"),
+            (vec![("private", Some("10.90.1.10"))], "which is already used by VM vm1"),
             (vec![("private", Some("10.90.2.10"))], "from 10.90.1.2 to 10.90.1.14"),
-            (vec![("private", Some("10.90.1.11")); 2], "which another card"),
+            (
+                vec![("private", Some("10.90.1.11")); 2],
+                "already used by another network card",
+            ),
             (vec![("lan", Some("10.90.1.11"))], "network lan is not private"),
-            (vec![("private", None); 5], "all of 10.90.1.0/28 are taken"),
+            (vec![("private", None); 5], "no free address in 10.90.1.0/28"),
         ];
         for (cards, why) in table {
             let error = with_addresses(&view, &spec(&cards), None, 0).unwrap_err().to_string();
@@ -242,7 +257,7 @@ mod tests {
         assert!(with_addresses(&view, &wanted, Some(vm_id(2)), 0).is_ok());
         for other in [None, Some(vm_id(1))] {
             let refused = with_addresses(&view, &wanted, other, 0).unwrap_err().to_string();
-            assert!(refused.contains("which VM vm2 has"), "{refused}");
+            assert!(refused.contains("which is already used by VM vm2"), "{refused}");
         }
     }
 }

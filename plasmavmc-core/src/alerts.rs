@@ -30,15 +30,11 @@ pub fn problems(
     for (id, host) in view.hosts.iter().filter(|(_, host)| host.record.is_some()) {
         let (name, shown) = (view.host_name(*id), visible::host(view, heard, *id));
         if matches!(shown.state, HostState::Silent | HostState::Fenced) && !shown.is_away() {
-            add(
-                format!("host {name}"),
-                SHORT_MS,
-                format!("host {name} is dead or cut off"),
-            );
+            add(format!("host {name}"), SHORT_MS, format!("host {name} is offline"));
         }
         if let Some(off_ms) = clocks.get(id).filter(|off_ms| **off_ms > CLOCK_OFF_MS) {
             let text = format!(
-                "the clock of host {name} is {} s from that of the leader",
+                "the clock of host {name} differs from the leader's by {} s",
                 off_ms / 1000
             );
             add("clocks".to_owned(), LONG_MS, text);
@@ -52,7 +48,10 @@ pub fn problems(
         for (pool, place) in &facts.pool_places {
             let subject = format!("pool {pool} on {name}");
             if place.free_mb * 100 < place.size_mb * LOW_PERCENT[usize::from(open.contains_key(&subject))] {
-                let text = format!("{subject} is low: {} of {} MiB are free", place.free_mb, place.size_mb);
+                let text = format!(
+                    "{subject} is low on space: {} of {} MiB free",
+                    place.free_mb, place.size_mb
+                );
                 add(subject, SHORT_MS, text);
             }
         }
@@ -79,7 +78,7 @@ fn of_vm(view: &ClusterView, heard: &Heard, id: VmId) -> Option<(&'static str, u
     });
     match shown.state {
         VmState::Failed => Some(("failed", SHORT_MS, format!("has failed: {}", shown.reason))),
-        VmState::Pending => Some(("pending", LONG_MS, format!("waits for a host: {}", shown.reason))),
+        VmState::Pending => Some(("pending", LONG_MS, format!("is waiting for a host: {}", shown.reason))),
         VmState::Running | VmState::Paused | VmState::Migrating if spec.is_replicated() && in_sync < 2 => {
             Some(("replica", LONG_MS, "has no replica in sync".to_owned()))
         }
@@ -147,10 +146,10 @@ mod tests {
         assert_eq!(texts(&Cluster::of_hosts(2), 30_000, &[]), [""; 0]);
         assert_eq!(
             texts(&Cluster::of_hosts(2), 90_000, &[]),
-            ["the clock of host h2 is 90 s from that of the leader"]
+            ["the clock of host h2 differs from the leader's by 90 s"]
         );
         let silent = Cluster::of_hosts(2).silent(2, 60_000);
-        assert_eq!(texts(&silent, 0, &[]), ["host h2 is dead or cut off"]);
+        assert_eq!(texts(&silent, 0, &[]), ["host h2 is offline"]);
         assert_eq!(texts(&silent.mode(2, HostMode::Maintenance), 0, &[]), [""; 0]);
     }
 

@@ -72,7 +72,7 @@ impl AuditRecord {
     /// One line for people.
     pub fn text(&self) -> String {
         let who = match self.who.as_str() {
-            "" => "somebody without a valid login",
+            "" => "unauthenticated client",
             who => who,
         };
         let mut text = format!("{who} ({}) called {}", self.from, self.call);
@@ -86,10 +86,10 @@ impl AuditRecord {
         }
         match &self.outcome {
             CallOutcome::Done => {}
-            CallOutcome::Error(why) => text.push_str(&format!(", and got an error: {why}")),
+            CallOutcome::Error(why) => text.push_str(&format!(", which failed: {why}")),
             CallOutcome::Refused(why) if why.is_empty() => text.push_str(", and was refused"),
             CallOutcome::Refused(why) => text.push_str(&format!(", and was refused: {why}")),
-            CallOutcome::Unheard => text.push_str(", and left before the answer"),
+            CallOutcome::Unheard => text.push_str(", and disconnected before the response"),
         }
         text
     }
@@ -158,11 +158,11 @@ mod tests {
         check(stop(CallOutcome::Done), "alice (10.0.0.5) called StopVm web");
         check(
             stop(CallOutcome::Error("the agent is silent".to_owned())),
-            "alice (10.0.0.5) called StopVm web, and got an error: the agent is silent",
+            "alice (10.0.0.5) called StopVm web, which failed: the agent is silent",
         );
         check(
             stop(CallOutcome::Unheard),
-            "alice (10.0.0.5) called StopVm web, and left before the answer",
+            "alice (10.0.0.5) called StopVm web, and disconnected before the response",
         );
         let stranger = AuditRecord {
             target: String::new(),
@@ -171,8 +171,8 @@ mod tests {
         };
         check(
             stranger,
-            "somebody without a valid login (10.0.0.5) called ListVms 7 more times, and was refused: it needs the role \
-             admin",
+            "unauthenticated client (10.0.0.5) called ListVms 7 more times, and was refused: it \
+             needs the role admin",
         );
     }
 

@@ -29,7 +29,7 @@ pub fn waits_for(view: &ClusterView, vm: VmId, now_ms: u64) -> Option<String> {
         .filter(counts)
         .filter_map(|dependency| missing(view, record, *dependency, now_ms))
         .collect();
-    (!missing.is_empty()).then(|| format!("waits for {}", missing.join(" and for ")))
+    (!missing.is_empty()).then(|| format!("waiting for {}", missing.join(" and for ")))
 }
 
 /// Whether the VM was started already since it was last switched on. If so, its dependencies were met then.
@@ -56,7 +56,7 @@ fn missing(view: &ClusterView, record: &VmRecord, dependency: Dependency, now_ms
     let left_ms = since_ms.saturating_add(delay_ms).saturating_sub(now_ms);
     (left_ms > 0).then(|| {
         let delay = seconds(delay_ms);
-        format!("{delay} to pass since VM {name} is there")
+        format!("the start delay of {delay} after VM {name}")
     })
 }
 
@@ -88,7 +88,7 @@ fn describe(view: &ClusterView, needed: &VmView, Dependency { vm, until }: Depen
     match (until, ready_when(needed)) {
         (DependencyReached::Ready, Some(when)) if state == "running" => ready::lacks(view, vm, when),
         (DependencyReached::Ready, None) if state == "running" => {
-            format!("the agent of VM {name}, which has not answered")
+            format!("the guest agent of VM {name}, which has not responded")
         }
         _ => format!("VM {name}, which is {state}"),
     }

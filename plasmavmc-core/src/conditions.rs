@@ -14,7 +14,7 @@ pub const NO_ROOM: &str = "no-room";
 /// Some changes to the specification take effect at the next start.
 pub const NEXT_START: &str = "next-start";
 /// What its text begins with, before the fields.
-pub const COUNTS_LATER: &str = "counts from its next start: ";
+pub const COUNTS_LATER: &str = "restart to apply: ";
 /// The guest has not released devices that are to be removed. They stay until the next start.
 pub const NOT_REMOVED: &str = "not-removed";
 /// A write failed because the disk is full. Hosts report this about a machine.

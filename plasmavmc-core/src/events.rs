@@ -1,9 +1,11 @@
 //! Turns changes in the store into events that people and programs want to see.
 
+use std::collections::BTreeSet;
+
 use plasmavmc_types::{
-    Copies, CopyState, Decision, HostId, HostRecord, Image, ImageName, InstanceNonce, Leaving, Network, ObservedState,
-    Operation, OperationId, OperationState, Placement, PowerWanted, Session, ShortName, VmId, VmRecord, VmRef,
-    VmStatus,
+    Copies, CopyState, Decision, HostId, HostMode, HostRecord, Image, ImageName, InstanceNonce, Leaving, Network,
+    ObservedState, Operation, OperationId, OperationState, Placement, PowerWanted, Session, ShortName, VmId, VmRecord,
+    VmRef, VmSpec, VmStatus,
 };
 
 use crate::audit::{AuditRecord, CallOutcome};
@@ -92,27 +94,45 @@ fn of_record(vm: VmId, before: Option<&VmRecord>, after: Option<&VmRecord>) -> O
     let event = match (before, after) {
         (None, Some(record)) => {
             let spec = record.spec();
-            let text = format!("VM {name} was created: {} vcpus, {} MB", spec.vcpus, spec.memory_mb);
+            let text = format!("VM {name} was created: {} vCPUs, {} MB", spec.vcpus, spec.memory_mb);
             Event::new("vm.created", text)
         }
-        (_, None) => Event::new("vm.removed", format!("VM {name} is no more")),
+        (_, None) => Event::new("vm.removed", format!("VM {name} was deleted")),
         (Some(before), Some(after)) if after.is_deleted() != before.is_deleted() => {
-            Event::new("vm.deleted", format!("VM {name} is to be deleted"))
+            Event::new("vm.deleted", format!("VM {name} is being deleted"))
         }
         (Some(before), Some(after)) if after.power() != before.power() => {
             let power = match after.power() {
-                PowerWanted::On => "on",
-                PowerWanted::Off => "off",
+                PowerWanted::On => "running",
+                PowerWanted::Off => "stopped",
             };
-            Event::new("vm.power", format!("VM {name} is wanted {power}"))
+            Event::new("vm.power", format!("desired state of VM {name} changed to {power}"))
         }
         (Some(before), Some(after)) if after.spec() != before.spec() => {
-            let text = format!("VM {name} was changed: generation {}", after.generation());
+            let text = format!("VM {name} was updated: {}", changes(before.spec(), after.spec()));
             Event::new("vm.updated", text)
         }
         _ => return None,
     };
     Some(event.of_vm(vm))
+}
+
+/// Lists the fields that differ. Only sizes are shown with their values, because other fields can hold secrets.
+fn changes(before: &VmSpec, after: &VmSpec) -> String {
+    let [old, new] = [before, after].map(|spec| serde_json::to_value(spec).unwrap_or_default());
+    let fields: BTreeSet<&str> = [&old, &new]
+        .into_iter()
+        .filter_map(serde_json::Value::as_object)
+        .flat_map(|object| object.keys().map(String::as_str))
+        .filter(|field| old.get(*field) != new.get(*field))
+        .collect();
+    let texts = fields.into_iter().map(|field| match field {
+        "vcpus" => format!("vCPUs {} to {}", before.vcpus, after.vcpus),
+        "memory_mb" => format!("memory {} MB to {} MB", before.memory_mb, after.memory_mb),
+        "nics" => "network cards".to_owned(),
+        other => other.to_owned(),
+    });
+    texts.collect::<Vec<_>>().join(", ")
 }
 
 fn of_placement(view: &ClusterView, vm: VmId, before: Option<&Placement>, after: Option<&Placement>) -> Option<Event> {
@@ -139,7 +159,7 @@ fn of_status(view: &ClusterView, vm: VmId, before: Option<&VmStatus>, after: &Vm
             .iter()
             .map(|condition| condition.text.as_str())
             .collect();
-        Event::new("vm.crashed", format!("VM {name} died by itself: {}", texts.join("; ")))
+        Event::new("vm.crashed", format!("VM {name} crashed: {}", texts.join("; ")))
     } else if is_same {
         return agent_event(&name, before, after).map(|event| event.of_vm(vm));
     } else {
@@ -167,8 +187,8 @@ fn agent_event(name: &str, before: Option<&VmStatus>, after: &VmStatus) -> Optio
     use plasmavmc_types::AgentHealth as Health;
     let text = match (before?.agent, after.agent) {
         (before, after) if before == after => return None,
-        (_, Health::Responding) => format!("the agent of VM {name} answers"),
-        (_, Health::NotResponding) => format!("the agent of VM {name} does not answer"),
+        (_, Health::Responding) => format!("the guest agent of VM {name} is responding"),
+        (_, Health::NotResponding) => format!("the guest agent of VM {name} is not responding"),
         _ => return None,
     };
     Some(Event::new("vm.agent", text))
@@ -193,9 +213,9 @@ fn of_copies(view: &ClusterView, vm: VmId, before: &Copies, after: &Copies) -> O
     let hosts: Vec<String> = has.iter().map(|host| view.host_name(*host)).collect();
     let (name, hosts) = (view.vm_name(vm), hosts.join(" and "));
     let text = if has.len() >= COPIES {
-        format!("all data of VM {name} is on {hosts}")
+        format!("the replicas of VM {name} are in sync on {hosts}")
     } else {
-        format!("only {hosts} has all data of VM {name}: it would be lost with this host")
+        format!("VM {name} is not protected: its only in-sync replica is on {hosts}")
     };
     Some(Event::new("vm.copies", text).of_vm(vm))
 }
@@ -206,14 +226,20 @@ fn of_host(host: HostId, before: Option<&HostRecord>, after: Option<&HostRecord>
         (None, Some(_)) => Event::new("host.joined", format!("host {name} joined the cluster")),
         (_, None) => Event::new("host.removed", format!("host {name} was removed from the cluster")),
         (Some(before), Some(after)) if before.mode() != after.mode() => {
-            let mode = format!("{:?}", after.mode()).to_lowercase();
-            Event::new("host.mode", format!("host {name} is {mode} from now on"))
+            let mode = match after.mode() {
+                HostMode::Active => "active",
+                HostMode::Draining => "draining",
+                HostMode::Maintenance => "in maintenance",
+            };
+            Event::new("host.mode", format!("host {name} is now {mode}"))
         }
         (Some(before), Some(after)) if departure_of(before) != departure_of(after) => {
             let text = match after.departure().map(|departure| departure.leaving) {
-                Some(Leaving::Move) => format!("host {name} is being shut down; its VMs go elsewhere where they can"),
-                Some(Leaving::Stay) => format!("host {name} is being shut down; its VMs wait for it"),
-                None => format!("host {name} is not shut down after all"),
+                Some(Leaving::Move) => {
+                    format!("host {name} is shutting down; its VMs move to other hosts where possible")
+                }
+                Some(Leaving::Stay) => format!("host {name} is shutting down; its VMs stay on this host"),
+                None => format!("the shutdown of host {name} was cancelled"),
             };
             Event::new("host.shutdown", text)
         }
@@ -234,7 +260,7 @@ fn of_network(name: &ShortName, before: Option<&Network>, after: Option<&Network
         (before, after) if before == after => return None,
         _ => (
             "network.changed",
-            "was changed: it counts for VMs that are started from now on",
+            "was updated: the change applies to each VM at its next start",
         ),
     };
     Some(Event::new(kind, format!("network {name} {what}")))
@@ -242,13 +268,10 @@ fn of_network(name: &ShortName, before: Option<&Network>, after: Option<&Network
 
 fn of_image(name: &ImageName, before: Option<&Image>, after: Option<&Image>) -> Option<Event> {
     let (kind, what) = match (before, after) {
-        (None, _) => ("image.created", "is there"),
+        (None, _) => ("image.created", "was added"),
         (_, None) => ("image.deleted", "was deleted"),
         (Some(before), Some(after)) if before.digest == after.digest => return None,
-        _ => (
-            "image.replaced",
-            "was replaced by a newer one: it counts for disks that are made from now on",
-        ),
+        _ => ("image.replaced", "was updated: only new disks use the new version"),
     };
     Some(Event::new(kind, format!("image {name} {what}")))
 }
@@ -256,11 +279,11 @@ fn of_image(name: &ImageName, before: Option<&Image>, after: Option<&Image>) -> 
 fn of_session(view: &ClusterView, host: HostId, before: Option<&Session>, after: &Session) -> Option<Event> {
     let name = view.host_name(host);
     let text = if !after.is_open() {
-        format!("host {name} was fenced: session {} is over", after.epoch)
+        format!("host {name} is offline and was fenced")
     } else if before.is_some_and(|before| before.epoch == after.epoch && before.is_open()) {
         return None;
     } else {
-        format!("host {name} reported for duty: session {}", after.epoch)
+        format!("host {name} is online")
     };
     Some(Event::new("host.session", text).at(host))
 }
@@ -269,11 +292,11 @@ fn of_operation(id: OperationId, before: Option<&Operation>, after: &Operation) 
     let what = after.title();
     let (kind, text) = match (&after.state, before.map(|before| &before.state)) {
         (state, Some(before)) if state == before => return None,
-        (OperationState::Pending, _) => ("operation.begun", format!("{what} was asked for")),
-        (OperationState::Running, None) if after.step.is_empty() => ("operation.begun", format!("{what} has begun")),
-        (OperationState::Running, _) if after.step.is_empty() => ("operation.running", format!("{what} has begun")),
+        (OperationState::Pending, _) => ("operation.begun", format!("{what} requested")),
+        (OperationState::Running, None) if after.step.is_empty() => ("operation.begun", format!("{what} started")),
+        (OperationState::Running, _) if after.step.is_empty() => ("operation.running", format!("{what} started")),
         (OperationState::Running, _) => ("operation.running", format!("{what}: {}", after.step)),
-        (OperationState::Done, _) => ("operation.ended", format!("{what} is done")),
+        (OperationState::Done, _) => ("operation.ended", format!("{what} completed")),
         (OperationState::Failed(error), _) => ("operation.ended", format!("{what} failed: {error}")),
         (OperationState::Cancelled, _) => ("operation.ended", format!("{what} was cancelled")),
     };
@@ -289,7 +312,7 @@ fn of_decision(view: &ClusterView, decision: &Decision) -> Option<Event> {
         return None;
     }
     let vm = decision.vm?;
-    let text = format!("VM {} waits: {}", view.vm_name(vm), decision.text);
+    let text = format!("VM {} cannot start yet: {}", view.vm_name(vm), decision.text);
     Some(Event::new("vm.waits", text).of_vm(vm))
 }
 

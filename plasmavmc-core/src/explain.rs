@@ -14,11 +14,11 @@ pub fn summary(view: &ClusterView, heard: &Heard, vm: VmId, voters: usize, now_m
     };
     let record = &record.value;
     let wanted = match (record.is_deleted(), record.power()) {
-        (true, _) => "is to be deleted",
-        (false, PowerWanted::On) => "is wanted on",
-        (false, PowerWanted::Off) => "is wanted off",
+        (true, _) => "deleted",
+        (false, PowerWanted::On) => "running",
+        (false, PowerWanted::Off) => "stopped",
     };
-    let mut text = format!("VM {} {wanted} and is {}", record.spec().name, shown.state);
+    let mut text = format!("VM {} (desired state: {wanted}) is {}", record.spec().name, shown.state);
     if !shown.host_name.is_empty() {
         text.push_str(&format!(" on {}", shown.host_name));
     }
@@ -32,12 +32,10 @@ pub fn summary(view: &ClusterView, heard: &Heard, vm: VmId, voters: usize, now_m
         && let Some(waits_for) = boot::waits_for(view, vm, now_ms)
         && !shown.reason.contains(&waits_for)
     {
-        text.push_str(&format!(" It {waits_for}."));
+        text.push_str(&format!(" It is {waits_for}."));
     }
     if let Some(why) = why_not(view, vm, voters) {
-        text.push_str(&format!(
-            " It would wait for its host if that died, for it is not leased: {why}."
-        ));
+        text.push_str(&format!(" It is not protected against a host failure: {why}."));
     }
     for operation in view.open_operations(vm) {
         let operation = &operation.value;
@@ -50,7 +48,7 @@ pub fn summary(view: &ClusterView, heard: &Heard, vm: VmId, voters: usize, now_m
             Some(OperationKind::Stop { force: true }) => "forced stop",
             _ => operation.task.word(),
         };
-        text.push_str(&format!(" A {word} is under way{says}."));
+        text.push_str(&format!(" Operation in progress ({word}){says}."));
     }
     text
 }

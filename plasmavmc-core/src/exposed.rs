@@ -38,8 +38,8 @@ pub fn refusals(view: &ClusterView, wanted: &VmSpec, before: Option<&VmSpec>) ->
     let mut refusals = Vec::new();
     let is_private = wanted.nics.iter().any(|nic| nic.address.is_some());
     if !wanted.exposed_ports.is_empty() && !is_private {
-        let problem = "needs a network card in a private network, such as `--nic network=private`: the address of any \
-                       other card can be reached directly";
+        let problem = "requires a network card in a private network, such as `--nic network=private`: other \
+             network cards are reachable without port forwarding";
         refusals.push(("exposed_ports".to_owned(), problem.to_owned()));
     }
     let had = before.map_or(&[][..], |before| before.exposed_ports.as_slice());
@@ -49,10 +49,10 @@ pub fn refusals(view: &ClusterView, wanted: &VmSpec, before: Option<&VmSpec>) ->
             continue;
         }
         let owner = view.exposed_ports.get(&port);
-        let owner = owner.map(|owner| format!("which VM {} has", view.vm_name(owner.value)));
+        let owner = owner.map(|owner| format!("which is already used by VM {}", view.vm_name(owner.value)));
         if let Some(taken) = owner.or_else(|| server_at(view, port)) {
             let field = format!("exposed_ports[{index}].port");
-            refusals.push((field, format!("is {port}, {taken}: choose another one")));
+            refusals.push((field, format!("is {port}, {taken}: choose another port")));
         }
     }
     refusals
@@ -66,7 +66,7 @@ fn server_at(view: &ClusterView, port: NonZeroU16) -> Option<String> {
     };
     let mut records = view.host_records();
     let record = records.find(|record| record.addresses().iter().chain(record.cluster_address()).any(has_port))?;
-    Some(format!("where the server of host {} listens", record.name()))
+    Some(format!("which is used by the server on host {}", record.name()))
 }
 
 #[cfg(test)]
@@ -130,10 +130,13 @@ mod tests {
         let view = cluster().view;
         let table: [(&[u16], &[&str]); 4] = [
             (&[8081], &[]),
-            (&[8080], &["exposed_ports[0].port is 8080, which VM vm1 has"]),
+            (
+                &[8080],
+                &["exposed_ports[0].port is 8080, which is already used by VM vm1"],
+            ),
             (
                 &[8081, 50051],
-                &["exposed_ports[1].port is 50051, where the server of host h1 listens"],
+                &["exposed_ports[1].port is 50051, which is used by the server on host h1"],
             ),
             (&[], &[]),
         ];

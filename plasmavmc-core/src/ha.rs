@@ -37,17 +37,17 @@ impl Leasing {
 pub fn leasing(view: &ClusterView, host: HostId, record: &VmRecord, voters: usize) -> Leasing {
     let spec = record.spec();
     if spec.ha == HaPolicy::Off {
-        return Leasing::Never("its policy is ha = off".to_owned());
+        return Leasing::Never("HA is disabled (ha = off)".to_owned());
     }
     if voters == 0 {
-        return Leasing::Not("how many voters the store has is not known yet".to_owned());
+        return Leasing::Not("the number of voters is not known yet".to_owned());
     }
     if let Some(why) = too_few(voters).or_else(|| no_other_host(view, spec, host)) {
         return Leasing::Never(why);
     }
     let copies = Known::of(view, record.id());
     if copies.is_some_and(|copies| !copies.has_standby(host)) {
-        return Leasing::Never("no other host has all data of its disks".to_owned());
+        return Leasing::Never("no other host has an in-sync replica".to_owned());
     }
     let opened: Vec<Opened<'_>> = opened_in_place(spec, copies.is_some()).collect();
     let stays = local_file(view, spec, &opened, host)
@@ -79,7 +79,9 @@ pub fn refusal(view: &ClusterView, spec: &VmSpec, voters: usize) -> Option<Strin
     }
     if hosts_for(view, spec).count() < 2 {
         return Some(
-            "it is bound to one host, or the cluster has only one: name another one, or leave ha to auto".into(),
+            "the VM is pinned to one host, or the cluster has only one: add another host, or set \
+             ha to auto"
+                .into(),
         );
     }
     let on_two = |nic: &&Nic| {
@@ -89,7 +91,8 @@ pub fn refusal(view: &ClusterView, spec: &VmSpec, voters: usize) -> Option<Strin
     if let Some(nic) = spec.nics.iter().find(|nic| !on_two(nic)) {
         let network = &nic.network;
         return Some(format!(
-            "fewer than two hosts that may run it have {network}: give it to another one, or leave ha to auto"
+            "fewer than two eligible hosts have {network}: add it to another host, or set ha to \
+             auto"
         ));
     }
     let can_open = |opened: &Opened<'_>| {
@@ -103,8 +106,8 @@ pub fn refusal(view: &ClusterView, spec: &VmSpec, voters: usize) -> Option<Strin
     let stays =
         opened_in_place(spec, spec.is_replicated()).find(|opened| !opened.is_looked_for() && !can_open(opened))?;
     Some(format!(
-        "{stays} can be opened on one host only: give the VM two copies of its disks, put it on a pool that two \
-         hosts share, or leave ha to auto"
+        "{stays} is accessible from only one host: replicate the VM's disks, use a shared pool, \
+         or set ha to auto"
     ))
 }
 
@@ -134,14 +137,15 @@ pub fn with_replica(view: &ClusterView, spec: &VmSpec, voters: usize) -> Option<
 fn too_few(voters: usize) -> Option<String> {
     (voters < LEAST_VOTERS).then(|| {
         format!(
-            "the store has {voters} voters, and it takes {LEAST_VOTERS} to lose one and go on: add hosts, or a witness"
+            "HA requires {LEAST_VOTERS} voters, but the cluster has {voters}: add hosts or a \
+             witness"
         )
     })
 }
 
 fn no_other_host(view: &ClusterView, spec: &VmSpec, host: HostId) -> Option<String> {
     let others = hosts_for(view, spec).filter(|(id, _)| *id != host).count();
-    (others == 0).then(|| "no other host may run it".to_owned())
+    (others == 0).then(|| "no other host is eligible to run the VM".to_owned())
 }
 
 /// Why no other host can open everything that the VM needs, if that is so.
@@ -154,11 +158,11 @@ fn local_file(view: &ClusterView, spec: &VmSpec, opened: &[Opened<'_>], host: Ho
     };
     let can = |other: &Heartbeat, opened: &Opened<'_>| opened.can_be_opened_by(other, Some(shared));
     if let Some(stays) = opened.iter().find(|opened| !others().any(|other| can(other, opened))) {
-        return Some(format!("no other host can open {stays}"));
+        return Some(format!("no other host can access {stays}"));
     }
     let can_all = |other: &Heartbeat| opened.iter().all(|opened| can(other, opened));
     let is_spread = !opened.is_empty() && !others().any(can_all);
-    is_spread.then(|| "no other host can open all of its disks, images and files".to_owned())
+    is_spread.then(|| "no other host can access all of its disks, images and files".to_owned())
 }
 
 /// The network of one of the VM's cards, if no other host has it.

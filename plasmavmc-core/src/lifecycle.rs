@@ -139,11 +139,7 @@ fn admit_with(
     shown: &VisibleVm,
 ) -> Result<Admission, Rejection> {
     let Some(record) = &vm.record else {
-        return Err(refusal(
-            Code::NotFound,
-            "VM_NOT_FOUND",
-            "there is no such VM".to_owned(),
-        ));
+        return Err(refusal(Code::NotFound, "VM_NOT_FOUND", "VM not found".to_owned()));
     };
     let name = &record.value.spec().name;
     refuse_deleted(&record.value, open)?;
@@ -171,7 +167,7 @@ fn admit_with(
         Verdict::Goes if kind == OperationKind::Migrate => (OperationState::Running, String::new()),
         Verdict::Goes => (OperationState::Pending, String::new()),
         Verdict::Joins => (OperationState::Pending, shown.reason.clone()),
-        Verdict::Waits => (OperationState::Pending, format!("waits: {}", shown.reason)),
+        Verdict::Waits => (OperationState::Pending, format!("waiting: {}", shown.reason)),
     };
     Ok(Admission {
         record: next_record(kind, &record.value, verdict)?,
@@ -186,25 +182,27 @@ pub fn verdict(kind: OperationKind, state: VmState) -> Verdict {
     use OperationKind as Kind;
     use VmState as State;
     const NOT_RUNNING: Verdict = Verdict::Refused("VM_NOT_RUNNING", "start it first");
-    const NOT_YET: Verdict = Verdict::Refused("VM_NOT_RUNNING", "wait until it runs");
-    const PAUSED: Verdict = Verdict::Refused("VM_PAUSED", "its guest can take no part; resume it first, or use force");
+    const NOT_YET: Verdict = Verdict::Refused("VM_NOT_RUNNING", "wait until it is running");
+    const PAUSED: Verdict = Verdict::Refused("VM_PAUSED", "the guest cannot respond; resume it first, or use force");
     match (kind, state) {
         (Kind::Delete | Kind::Create, State::Unknown | State::Frozen) => Verdict::Waits,
         (Kind::Delete | Kind::Create, _) => Verdict::Goes,
-        (Kind::Migrate, State::Unknown | State::Frozen) => Verdict::Refused("VM_UNKNOWN", "wait for its host"),
+        (Kind::Migrate, State::Unknown | State::Frozen) => {
+            Verdict::Refused("VM_UNKNOWN", "wait until its host is online")
+        }
         (Kind::Migrate, State::Paused) => Verdict::Refused("VM_PAUSED", "resume it first"),
         (_, State::Unknown | State::Frozen) => Verdict::Waits,
         (Kind::Stop { force: true }, State::Migrating) => Verdict::Goes,
-        (_, State::Migrating) => Verdict::Refused("VM_MIGRATING", "wait until it has arrived"),
+        (_, State::Migrating) => Verdict::Refused("VM_MIGRATING", "wait for the migration to finish"),
 
         (Kind::Start, State::Pending | State::Starting) => Verdict::Joins,
-        (Kind::Start, State::Running) => Verdict::IsSo("it runs already"),
+        (Kind::Start, State::Running) => Verdict::IsSo("already running"),
         (Kind::Start, State::Paused) => Verdict::Refused("VM_PAUSED", "resume it"),
         (Kind::Start, State::Stopping) => Verdict::Refused("VM_STOPPING", "wait until it is stopped"),
         (Kind::Start, State::Stopped | State::Failed) => Verdict::Goes,
 
-        (Kind::Stop { .. }, State::Pending) => Verdict::IsSo("it runs nowhere; it stays off"),
-        (Kind::Stop { .. }, State::Stopped | State::Failed) => Verdict::IsSo("it is stopped already"),
+        (Kind::Stop { .. }, State::Pending) => Verdict::IsSo("not running; the VM stays stopped"),
+        (Kind::Stop { .. }, State::Stopped | State::Failed) => Verdict::IsSo("already stopped"),
         (Kind::Stop { force: false }, State::Paused) => PAUSED,
         (Kind::Stop { .. }, _) => Verdict::Goes,
 
@@ -213,8 +211,8 @@ pub fn verdict(kind: OperationKind, state: VmState) -> Verdict {
         (Kind::Restart { force: true }, _) => Verdict::Goes,
         (_, State::Starting) => NOT_YET,
         (Kind::Reboot | Kind::Restart { .. }, State::Paused) => PAUSED,
-        (Kind::Pause, State::Paused) => Verdict::IsSo("it is paused already"),
-        (Kind::Resume, State::Running) => Verdict::IsSo("it runs already"),
+        (Kind::Pause, State::Paused) => Verdict::IsSo("already paused"),
+        (Kind::Resume, State::Running) => Verdict::IsSo("already running"),
         (_, State::Running | State::Paused) => Verdict::Goes,
     }
 }
@@ -224,9 +222,10 @@ fn delete_verdict(state: VmState) -> Verdict {
         VmState::Pending | VmState::Stopped | VmState::Failed => Verdict::Goes,
         VmState::Unknown => Verdict::Refused(
             "VM_UNKNOWN",
-            "it may run; wait for its host, or delete it with force, which waits for the host to kill it",
+            "it might still be running; wait until its host is online, or force-delete it, which \
+             waits for the host to kill it",
         ),
-        _ => Verdict::Refused("VM_RUNNING", "stop it first, or delete it with force"),
+        _ => Verdict::Refused("VM_RUNNING", "stop it first, or force-delete it"),
     }
 }
 
@@ -250,7 +249,7 @@ pub fn refuse_protected(spec: &VmSpec) -> Result<(), Rejection> {
         return Ok(());
     }
     let name = &spec.name;
-    let message = format!("VM {name} has deletion protection: turn that off first");
+    let message = format!("VM {name} has deletion protection: disable it first");
     Err(refusal(Code::FailedPrecondition, "VM_PROTECTED", message).with("vm", name))
 }
 
@@ -263,7 +262,7 @@ fn refuse_conflict(
     let pulls_plug = kind == OperationKind::Stop { force: true } || (kind == OperationKind::Delete && force_delete);
     if open.len() >= MOST_OPEN && !pulls_plug && kind != OperationKind::Delete {
         let message = format!(
-            "VM {name} has {} operations under way, and {MOST_OPEN} are allowed: wait until they have ended",
+            "VM {name} has {} operations in progress (limit: {MOST_OPEN}): wait for them to finish",
             open.len()
         );
         return Err(refusal(Code::ResourceExhausted, "TOO_MANY_OPERATIONS", message));
@@ -281,7 +280,8 @@ fn refuse_conflict(
     };
     let (word, id) = (other.task.word(), other.id);
     let message = format!(
-        "VM {name} has a {word} under way (operation {id}): wait for its end, cancel it, or stop the VM with force"
+        "VM {name} has a {word} in progress (operation {id}): wait for it to finish, cancel it, \
+         or force-stop the VM"
     );
     Err(Rejection {
         operation: Some(id),

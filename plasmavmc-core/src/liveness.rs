@@ -110,14 +110,14 @@ pub fn judge(view: &ClusterView, heard: &Heard, now_ms: u64) -> Judgement {
     }
     let timings = &view.timings();
     let Some(quorum_ago_ms) = heard.contact.quorum_ago_ms.filter(|ago| *ago <= fresh_ms(timings)) else {
-        return Judgement::Wait("no majority has confirmed lately that this server leads".to_owned());
+        return Judgement::Wait("no quorum has recently confirmed this server as leader".to_owned());
     };
     let of_overdue = overdue.iter().map(|overdue| flow_for_ms(view, overdue.host));
     let (flowing_ms, least_ms) = (heard.contact.flowing_for_ms, of_overdue.max().unwrap_or_default());
     if flowing_ms < least_ms {
         let (flowing, least) = (seconds(flowing_ms), seconds(least_ms));
         return Judgement::Wait(format!(
-            "commits have come again for {flowing} only, and hosts get {least} to be heard"
+            "commits resumed only {flowing} ago, and hosts have {least} to send a heartbeat"
         ));
     }
     let gone = overdue.len() + fenced_lately(view, now_ms);
@@ -129,7 +129,7 @@ pub fn judge(view: &ClusterView, heard: &Heard, now_ms: u64) -> Judgement {
     let confirmed = for_ms.min().unwrap_or_default() >= timings.heartbeat_ms + quorum_ago_ms;
     if is_most && !confirmed {
         return Judgement::Wait(format!(
-            "{gone} of {} hosts seem to be gone: looking once more",
+            "{gone} of {} hosts appear unreachable: checking again",
             sessions.len()
         ));
     }

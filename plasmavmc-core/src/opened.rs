@@ -109,7 +109,7 @@ impl fmt::Display for Opened<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.what {
             What::Disk(name) => write!(f, "its disk {name}"),
-            What::Base(name) => write!(f, "the image that its disk {name} is made of"),
+            What::Base(name) => write!(f, "the base image of its disk {name}"),
             What::Cdrom(name) => write!(f, "the image in its CD-ROM {name}"),
             What::Kernel => f.write_str("its kernel"),
             What::Initrd => f.write_str("its initrd"),

@@ -35,14 +35,14 @@ pub struct Original {
 pub fn original(view: &ClusterView, vm: VmId, wanted: &str) -> Result<Original, Rejection> {
     let known = view.vms.get(&vm);
     let Some((known, record)) = known.and_then(|known| Some((known, known.record.as_ref()?))) else {
-        return Err(refusal(Code::NotFound, "VM_NOT_FOUND", format!("there is no VM {vm}")));
+        return Err(refusal(Code::NotFound, "VM_NOT_FOUND", format!("VM {vm} not found")));
     };
     refuse_deleted(&record.value, &[])?;
     let spec = record.value.spec();
     let name = &spec.name;
     let refuse = |reason, message| Err(refusal(Code::FailedPrecondition, reason, message).with("vm", name));
     if !is_off(known) {
-        let message = format!("VM {name} is not off: stop it before its disks are copied");
+        let message = format!("VM {name} is not stopped: stop it before copying its disks");
         return refuse("VM_RUNNING", message);
     }
     if let Some(why) = crate::snapshots::holds_back(view, vm) {
@@ -56,9 +56,9 @@ pub fn original(view: &ClusterView, vm: VmId, wanted: &str) -> Result<Original, 
     let Some((disk, volume)) = meant.next() else {
         let names: Vec<&str> = own.iter().map(|(disk, _)| disk.name.as_str()).collect();
         let message = match names.as_slice() {
-            [] => format!("VM {name} has no disk of its own in a pool, and no other disk can be copied"),
+            [] => format!("VM {name} has no pool volume of its own; other disks cannot be copied"),
             names => format!(
-                "VM {name} has no disk {wanted} of its own in a pool: it has {}",
+                "VM {name} has no disk {wanted} with its own pool volume; available: {}",
                 names.join(", ")
             ),
         };
@@ -69,8 +69,7 @@ pub fn original(view: &ClusterView, vm: VmId, wanted: &str) -> Result<Original, 
     let placement = known.placement.as_ref().filter(|_| made.contains(volume));
     let Some(placement) = placement else {
         let disk = &disk.name;
-        let message =
-            format!("disk {disk} of VM {name} does not exist before the first start of the VM: start it once");
+        let message = format!("disk {disk} of VM {name} has not been created yet: start the VM once");
         return refuse("DISK_NOT_MADE", message);
     };
     let image = disk.image.as_ref().and_then(|image| view.images.get(image));

@@ -61,8 +61,8 @@ pub fn why_not(view: &ClusterView, vm: VmId, voters: usize) -> Option<String> {
     }
     Some(match leasing(view, placement.value.host, &record.value, voters) {
         Leasing::Not(why) | Leasing::Never(why) => why,
-        Leasing::Leased if lacks_replica(view, vm) => "the replica of its disks is not in sync yet".to_owned(),
-        Leasing::Leased => "it can be since a moment ago: its host is about to see to it".to_owned(),
+        Leasing::Leased if lacks_replica(view, vm) => "its replica is not in sync yet".to_owned(),
+        Leasing::Leased => "its host is about to activate HA".to_owned(),
     })
 }
 
@@ -129,7 +129,7 @@ pub enum Fate {
 pub fn after_loss(view: &ClusterView, heard: &Heard, lost: HostId, voters: usize) -> Vec<(VmId, Fate)> {
     let leased = leased(view).remove(&lost).unwrap_or_default();
     let moves = moves(view, &Roll::of(view, heard), Loads::of(view), lost, leased).into_iter();
-    let no_room = || Fate::Waits("no other host that may run it has room".to_owned());
+    let no_room = || Fate::Waits("no other eligible host has enough capacity".to_owned());
     let moved = moves.map(|(vm, to)| (vm, to.map_or_else(no_room, Fate::StartsOn)));
     let others = view.vms.iter().filter_map(|(id, vm)| {
         if vm.placement.as_ref()?.value.host != lost {

@@ -73,15 +73,18 @@ pub fn lacks(view: &ClusterView, vm: VmId, when: &ReadyWhen) -> String {
     let name = view.vm_name(vm);
     let port = match when {
         ReadyWhen::Port(port) => port,
-        ReadyWhen::Script(_) => return format!("the script of VM {name}, which has not succeeded yet"),
+        ReadyWhen::Script(_) => return format!("the readiness script of VM {name}, which has not succeeded yet"),
     };
     let instead = format!("set ready_when of VM {name} to a script instead");
     let why = match way(view, vm, *port) {
-        Ok(_) => "which accepts no connections yet".to_owned(),
-        Err(NoWay::NotAllowed) => "which is not among the ports that this VM allows".to_owned(),
-        Err(NoWay::NoAddress) => "whose guest agent has reported no address yet".to_owned(),
+        Ok(_) => "which is not accepting connections yet".to_owned(),
+        Err(NoWay::NotAllowed) => "which is not an allowed port of this VM".to_owned(),
+        Err(NoWay::NoAddress) => "whose guest agent has not reported an address yet".to_owned(),
         Err(NoWay::SharedCard(host)) => {
-            format!("which {host} cannot reach, because the VM is on the network card of that host ({instead})")
+            format!(
+                "which {host} cannot reach, because the VM shares the network card of that host \
+                 ({instead})"
+            )
         }
         Err(NoWay::NoCard) => format!("which has no network card that its host can reach ({instead})"),
     };
@@ -176,20 +179,24 @@ mod tests {
     fn a_host_connects_to_the_address_that_the_cluster_chose_or_through_the_bridge_of_the_vm() {
         let lan = |network| NicNetwork::Named(name(network));
         let private = running(lan("private"), Some("10.90.1.20"), &["192.168.1.7"]);
-        check(&private, Ok(("10.90.1.20", None)), "accepts no connections yet");
+        check(&private, Ok(("10.90.1.20", None)), "is not accepting connections yet");
         let only_ssh = private.change(1, |record| {
             let ports = AllowedPorts::new("22").unwrap();
             let spec = record.spec().edit(|fields| fields.allowed_ports = Some(ports));
             record.with_spec(spec.unwrap()).unwrap()
         });
-        check(&only_ssh, Err(NoWay::NotAllowed), "not among the ports");
+        check(&only_ssh, Err(NoWay::NotAllowed), "not an allowed port");
         let reported = &["192.168.1.7"];
         for network in [lan("lan"), NicNetwork::Bridge(bridge("br0"))] {
             let found = Ok(("192.168.1.7", Some("br0")));
-            check(&running(network, None, reported), found, "accepts no connections yet");
+            check(
+                &running(network, None, reported),
+                found,
+                "is not accepting connections yet",
+            );
         }
         let silent = running(lan("lan"), None, &[]);
-        check(&silent, Err(NoWay::NoAddress), "has reported no address yet");
+        check(&silent, Err(NoWay::NoAddress), "has not reported an address yet");
         let user = running(NicNetwork::User, None, reported);
         check(&user, Err(NoWay::NoCard), "to a script");
     }

@@ -22,7 +22,7 @@ pub enum RestartDecision {
 /// unknown when the pause would end.
 pub fn next(policy: RestartPolicy, crashes_at_ms: &[u64], now_ms: u64) -> RestartDecision {
     let RestartPolicy::OnCrash { tries, window_s } = policy else {
-        let reason = "its policy is never to restart it".to_owned();
+        let reason = "automatic restart is disabled".to_owned();
         return RestartDecision::GiveUp { reason };
     };
     let Some(last) = crashes_at_ms.iter().max().copied() else {
@@ -35,7 +35,7 @@ pub fn next(policy: RestartPolicy, crashes_at_ms: &[u64], now_ms: u64) -> Restar
         .filter(|at_ms| at_ms.saturating_add(window_ms) >= last);
     let count = u32::try_from(in_window.count()).unwrap_or(u32::MAX);
     if count > tries {
-        let reason = format!("it crashed {count} times within {window_s} s, and {tries} restarts are allowed in that");
+        let reason = format!("crashed {count} times within {window_s} s (restart limit: {tries})");
         return RestartDecision::GiveUp { reason };
     }
     let at_ms = if last > now_ms {

@@ -97,7 +97,7 @@ fn adapt_disks(
     fields.disks.retain(|disk| {
         let stays = saved.contains(disk.name.as_str()) || purpose == Purpose::Same && disk.own_volume().is_none();
         if !stays {
-            notes.push(format!("disk {} is not in the backup, and is left out", disk.name));
+            notes.push(format!("disk {} is not in the backup and is skipped", disk.name));
         }
         stays
     });
@@ -165,13 +165,13 @@ fn isolate(fields: &mut VmSpecFields, vm: VmId, label: &str) {
 fn drop_unknown_hosts(view: &ClusterView, fields: &mut VmSpecFields, notes: &mut Vec<String>) {
     for hosts in [&mut fields.affinity.hosts, &mut fields.affinity.prefer_hosts] {
         let gone = hosts.extract_if(.., |host| view.host_named(host.as_str()).is_none());
-        notes.extend(gone.map(|host| format!("its rule about host {host} is left out, because there is none")));
+        notes.extend(gone.map(|host| format!("the affinity rule for host {host} is dropped: host not found")));
     }
 }
 
 pub fn check_name_free(view: &ClusterView, name: &VmName) -> Result<(), Rejection> {
     if view.names.contains_key(name) {
-        let message = format!("there is a VM {name} already: choose another name");
+        let message = format!("VM {name} already exists: choose another name");
         return Err(refusal(Code::FailedPrecondition, "VM_COLLIDES", message));
     }
     Ok(())
@@ -189,7 +189,10 @@ pub fn check_free(view: &ClusterView, vm: VmId, spec: &VmSpec) -> Result<(), Rej
             view.vm_name(vm)
         )
     } else if let Some(port) = ports.find(|port| view.exposed_ports.contains_key(port)) {
-        format!("another VM has the exposed port {port} of VM {name}: free it, or choose another name")
+        format!(
+            "forwarded port {port} of VM {name} is already used by another VM: free the port, or \
+             choose another name"
+        )
     } else if let Some(NicNetwork::Named(network)) = spec.nics.iter().find(is_missing).map(|nic| &nic.network) {
         format!("VM {name} needs network {network}: create that network first")
     } else {

@@ -52,8 +52,7 @@ impl Space {
 pub fn refuse_copy(space: Space, missing_bytes: u64) -> Option<String> {
     let needed = missing_bytes.saturating_add(space.enough_bytes());
     let (free_mb, needed_mb) = (space.free_bytes / MIB, needed.div_ceil(MIB));
-    (space.free_bytes < needed)
-        .then(|| format!("has too little space: {free_mb} MiB are free, {needed_mb} MiB are needed"))
+    (space.free_bytes < needed).then(|| format!("has insufficient space: {free_mb} MiB free, {needed_mb} MiB required"))
 }
 
 /// Completes a sentence that begins with the pool.

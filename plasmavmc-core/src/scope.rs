@@ -177,7 +177,7 @@ impl Scope {
         if limits.is_some_and(|limits| limits.most.disk_mb == 0) {
             return Ok(());
         }
-        let message = format!("user {user} has a disk quota, and so may not {what}: ask an admin to do it");
+        let message = format!("user {user} has a disk quota and therefore cannot {what}: ask an admin");
         Err(refusal(Code::PermissionDenied, "NOT_ALLOWED", message))
     }
 
@@ -195,14 +195,14 @@ impl Scope {
         let known = view.users.get(user);
         let known = known.filter(|known| Self::of(user, &known.value) == *self);
         let Some((known, limits)) = known.and_then(|known| Some((known, known.value.only.as_ref()?))) else {
-            let message = format!("user {user} was removed or changed meanwhile: log in again");
+            let message = format!("user {user} was removed or changed during the request: log in again");
             return Err(refusal(Code::Aborted, "USER_CHANGED", message));
         };
         refuse_privileges(user, limits, wanted, spec_of(view, vm))?;
         refuse_foreign_label(view, user, wanted, spec_of(view, vm))?;
         let has_run = view.vms.get(&vm).is_some_and(|vm| vm.status.is_some());
         if has_run && spec_of(view, vm).is_some_and(|before| !before.own_volumes().is_subset(&wanted.own_volumes())) {
-            self.refuse_uncounted(view, "remove a disk from a VM, which stays in its pool")?;
+            self.refuse_uncounted(view, "remove a disk from a VM, because the volume stays in its pool")?;
         }
         let (mut used, mut had) = ([0_u64; 3], [0_u64; 3]);
         let is_counted = |record: &&VmRecord| !record.is_deleted() && self.has(record.spec());
@@ -216,9 +216,9 @@ impl Scope {
         let most = limits.most;
         let mut takes_more = false;
         for (kind, (what, unit, most)) in [
-            ("many VMs", "", most.vms),
-            ("much memory", " MB", most.memory_mb),
-            ("much disk space", " MB", most.disk_mb),
+            ("VM", "", most.vms),
+            ("memory", " MB", most.memory_mb),
+            ("disk", " MB", most.disk_mb),
         ]
         .into_iter()
         .enumerate()
@@ -227,8 +227,9 @@ impl Scope {
             let is_limited = most > 0 && more > 0;
             if is_limited && used + more > most {
                 let message = format!(
-                    "too {what} for user {user}: at most {most}{unit}, {used}{unit} in use, {more}{unit} more asked \
-                     for. Delete or shrink something, or ask an admin for more"
+                    "{what} quota exceeded for user {user}: limit {most}{unit}, {used}{unit} in \
+                     use, {more}{unit} more requested. Free up resources, or ask an admin to \
+                     raise the quota"
                 );
                 return Err(refusal(Code::ResourceExhausted, "QUOTA_EXCEEDED", message));
             }
@@ -270,11 +271,13 @@ fn refuse_privileges(
     let highest = VmSpecFields::DEFAULT_PRIORITY.max(before.map_or(0, |before| before.priority));
     let message = match foreign {
         Some(nic) => format!(
-            "user {user} may not connect VMs to {}, only to: {}",
+            "user {user} is not allowed to connect VMs to {}, only to: {}",
             nic.network,
             allowed.join(", ")
         ),
-        None if wanted.priority > highest => format!("user {user} may not raise the priority of a VM above {highest}"),
+        None if wanted.priority > highest => {
+            format!("user {user} is not allowed to raise the priority of a VM above {highest}")
+        }
         None => return Ok(()),
     };
     Err(refusal(Code::PermissionDenied, "NOT_ALLOWED", message))
@@ -294,7 +297,10 @@ fn refuse_foreign_label(
     let is_taken = |label: &_| Some(*label) != own && has(wanted, *label) && !before.is_some_and(|it| has(it, *label));
     match labels.map(|(_, label)| label).find(is_taken) {
         Some((key, value)) => {
-            let message = format!("the label {key}={value} gives a VM to another user, which only an admin may do");
+            let message = format!(
+                "the label {key}={value} assigns the VM to another user, which requires the admin \
+                 role"
+            );
             Err(refusal(Code::PermissionDenied, "NOT_ALLOWED", message))
         }
         None => Ok(()),

@@ -23,10 +23,10 @@ pub fn unknown_places(view: &ClusterView, wanted: &VmSpec, before: Option<&VmSpe
         let problem = match (&nic.network, &bridges) {
             _ if before.is_some_and(|before| before.nics.iter().any(|had| had.network == nic.network)) => continue,
             (NicNetwork::Bridge(bridge), Some(bridges)) if !bridges.contains(bridge) => {
-                problem("bridge", bridge, "no host has", bridges)
+                problem("bridge", bridge, "does not exist on any host", bridges)
             }
             (NicNetwork::Named(network), _) if !networks.contains(network) => {
-                let problem = problem("network", network, "is not there", &networks);
+                let problem = problem("network", network, "does not exist", &networks);
                 format!("{problem}. Create the network first")
             }
             _ => continue,
@@ -42,7 +42,7 @@ fn unknown_pools(hosts: &[&HostFacts], wanted: &VmSpec, before: Option<&VmSpec>)
     let had = before.map(VmSpec::pools).unwrap_or_default();
     let unknown = locations(wanted).filter_map(|(field, location)| match location {
         DiskLocation::Volume { pool, .. } if !pools.contains(pool) && !had.contains(pool) => {
-            Some((field, problem("pool", pool, "no host has", &pools)))
+            Some((field, problem("pool", pool, "does not exist on any host", &pools)))
         }
         _ => None,
     });
@@ -81,10 +81,10 @@ fn locations(spec: &VmSpec) -> impl Iterator<Item = (String, &DiskLocation)> {
 fn problem(kind: &str, name: &impl Display, how: &str, known: &BTreeSet<&impl Display>) -> String {
     let known: Vec<String> = known.iter().map(ToString::to_string).collect();
     let known = match known.is_empty() {
-        true => "there is none".to_owned(),
-        false => format!("there are: {}", known.join(", ")),
+        true => "available: none".to_owned(),
+        false => format!("available: {}", known.join(", ")),
     };
-    format!("names {kind} '{name}', which {how}; {known}")
+    format!("refers to {kind} '{name}', which {how}; {known}")
 }
 
 #[cfg(test)]
@@ -145,7 +145,10 @@ mod tests {
         check(
             &cluster,
             |fields| fields.disks = vec![disk("defalt")],
-            &["disks[0].location names pool 'defalt', which no host has; there are: default, nas"],
+            &[
+                "disks[0].location refers to pool 'defalt', which does not exist on any host; \
+                 available: default, nas",
+            ],
         );
         let lan = |name: &str| NicNetwork::Named(ShortName::new(name).unwrap());
         let bridge = |name: &str| NicNetwork::Bridge(BridgeName::new(name).unwrap());
@@ -155,12 +158,18 @@ mod tests {
         check(
             &cluster,
             |fields| fields.nics = vec![nic(lan("land"))],
-            &["nics[0].network names network 'land', which is not there; there are: lan. Create the network first"],
+            &[
+                "nics[0].network refers to network 'land', which does not exist; available: lan. \
+                 Create the network first",
+            ],
         );
         check(
             &Cluster::of_hosts(1),
             |fields| fields.nics = vec![nic(bridge("br1"))],
-            &["nics[0].network names bridge 'br1', which no host has; there is none"],
+            &[
+                "nics[0].network refers to bridge 'br1', which does not exist on any host; \
+                 available: none",
+            ],
         );
         // A host that has not reported yet may have it.
         let mut new = cluster;

@@ -50,7 +50,7 @@ impl TryFrom<u32> for Format {
         }
         let known = Self::NUMBER;
         Err(format!(
-            "format {number} is not known to this version, which has {known}"
+            "format {number} is not supported by this version, which uses format {known}"
         ))
     }
 }

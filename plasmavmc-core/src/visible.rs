@@ -60,7 +60,7 @@ pub enum HostState {
 }
 
 /// The reason shown for a witness.
-const WITNESS: &str = "it is a witness: it votes, and runs no VMs";
+const WITNESS: &str = "witness: votes, but runs no VMs";
 
 /// A host as clients see it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,7 +76,7 @@ pub struct VisibleHost {
 
 pub fn vm(view: &ClusterView, heard: &Heard, id: VmId) -> VisibleVm {
     let Some(vm) = view.vms.get(&id) else {
-        return VisibleVm::nowhere(VmState::Unknown, format!("there is no VM {id}"));
+        return VisibleVm::nowhere(VmState::Unknown, format!("VM {id} not found"));
     };
     let Some(placement) = &vm.placement else {
         return VisibleVm::nowhere(unplaced_state(vm), waiting_reason(view, id, vm));
@@ -89,7 +89,7 @@ pub fn vm(view: &ClusterView, heard: &Heard, id: VmId) -> VisibleVm {
         Some(status) => (status.state.vm_state(), reported_reason(vm, status)),
         None => (
             unclaimed_state(vm),
-            format!("placed on {host_name}, which has not taken it yet"),
+            format!("placed on {host_name}, waiting for the host"),
         ),
     };
     let (state, reason) = match shown_host.state {
@@ -117,7 +117,7 @@ pub fn host(view: &ClusterView, heard: &Heard, id: HostId) -> VisibleHost {
         .map_or(HostMode::Maintenance, |record| record.value.mode());
     let last_heard_ms = heard.ago_ms.get(&id).copied();
     let (state, reason) = match known {
-        None => (HostState::Silent, "it does not belong to the cluster".to_owned()),
+        None => (HostState::Silent, "not in the cluster".to_owned()),
         Some(host) if host.is_witness() => (HostState::Witness, WITNESS.to_owned()),
         Some(host) => liveness(view, host, last_heard_ms),
     };
@@ -140,24 +140,20 @@ impl VisibleHost {
 
 fn liveness(view: &ClusterView, host: &HostView, last_heard_ms: Option<u64>) -> (HostState, String) {
     let Some(session) = &host.session else {
-        return (HostState::New, "it has not reported for duty yet".to_owned());
+        return (HostState::New, "has not come online yet".to_owned());
     };
     if session.value.state == SessionState::Unconfirmed {
-        let text =
-            "it was lost when the cluster was recovered, and may run its VMs: once it is off, take it out as dead";
+        let text = "missing during cluster recovery and might still be running its VMs: power it off, \
+             then remove it as dead";
         return (HostState::Fenced, text.to_owned());
     }
     if !session.value.is_open() {
-        let text = format!("its session {} is over; it has not come back", session.value.epoch);
-        return (HostState::Fenced, text);
+        return (HostState::Fenced, "offline (fenced)".to_owned());
     }
     match last_heard_ms {
         Some(ago_ms) if ago_ms < terms::patience_ms(view, host) => (HostState::Alive, String::new()),
-        Some(ago_ms) => (HostState::Silent, format!("last heard of {} ago", seconds(ago_ms))),
-        None => (
-            HostState::Silent,
-            "not heard of since this server began to listen".to_owned(),
-        ),
+        Some(ago_ms) => (HostState::Silent, format!("last seen {} ago", seconds(ago_ms))),
+        None => (HostState::Silent, "no heartbeat received by this server yet".to_owned()),
     }
 }
 
@@ -249,7 +245,7 @@ fn unclaimed_state(vm: &VmView) -> VmState {
 /// Why a VM is not placed or not running yet, as the controller noted it.
 fn waiting_reason(view: &ClusterView, id: VmId, vm: &VmView) -> String {
     if !is_wanted_on(vm) {
-        return "it has not been started yet".to_owned();
+        return "not started yet".to_owned();
     }
     if let Some(step) = starting_step(view, id) {
         return step;
@@ -296,13 +292,13 @@ fn pause_reason(cause: plasmavmc_types::PauseCause) -> &'static str {
     use plasmavmc_types::PauseCause as Cause;
     match cause {
         Cause::Asked => "paused on request",
-        Cause::Suspended => "the guest went to sleep",
-        Cause::IoError => "a disk answered with an error: repair it, then resume the VM",
-        Cause::GuestPanicked => "the guest's kernel has panicked: reset the VM",
+        Cause::Suspended => "the guest is suspended",
+        Cause::IoError => "disk I/O error: repair the storage, then resume the VM",
+        Cause::GuestPanicked => "guest kernel panic: reset the VM",
         Cause::Watchdog => "the guest's watchdog fired",
-        Cause::InternalError => "QEMU met an internal error and cannot go on: reset the VM",
-        Cause::Snapshot => "its state is being written or read",
-        Cause::Debugger => "a debugger holds it",
+        Cause::InternalError => "QEMU internal error: reset the VM",
+        Cause::Snapshot => "saving or loading the VM state",
+        Cause::Debugger => "paused by a debugger",
     }
 }
 
@@ -311,7 +307,7 @@ fn unknown_reason(view: &ClusterView, vm: &VmView, host_name: &str, host: &Visib
     if host.state == HostState::Silent
         && let Some(ago_ms) = host.last_heard_ms
     {
-        text = format!("host {host_name} last heard of {} ago", seconds(ago_ms));
+        text = format!("host {host_name} last seen {} ago", seconds(ago_ms));
     }
     let Some(status) = vm.current_status() else {
         return text;
@@ -322,9 +318,9 @@ fn unknown_reason(view: &ClusterView, vm: &VmView, host_name: &str, host: &Visib
     let runs = matches!(status.value.state, ObservedState::Running | ObservedState::Starting);
     let then = status.value.state.vm_state();
     if freezes && runs {
-        format!("{text}; it was {then} then, and is probably frozen")
+        format!("{text}; last known state: {then}, now probably frozen")
     } else {
-        format!("{text}; it was {then} then")
+        format!("{text}; last known state: {then}")
     }
 }
 

@@ -52,9 +52,9 @@ pub enum StorageError {
     Pool(#[from] PoolError),
     #[error(transparent)]
     Image(#[from] ImageError),
-    #[error("{0}; it goes on when that answers")]
+    #[error("{0}; waiting for the storage to recover")]
     Silent(#[from] Silence),
-    #[error("the copies of its disks: {0}")]
+    #[error("disk replication: {0}")]
     Copies(String),
 }
 
@@ -91,7 +91,7 @@ impl DiskContext {
             }
         });
         looked.await.map_err(|stopped| ImageError::Io {
-            what: "look at",
+            what: "access",
             path: self.kvm.vms.clone(),
             source: stopped.into(),
         })?

@@ -142,11 +142,11 @@ mod tests {
         };
         check("images/a.qcow2", None);
         check("images/missing", None);
-        check("images-of-mine/a", Some("no directory that this host opens to VMs"));
-        check("state/log", Some("no directory that this host opens to VMs"));
+        check("images-of-mine/a", Some("outside the directories allowed for VMs"));
+        check("state/log", Some("outside the directories allowed for VMs"));
         check("images/link", Some("symbolic link"));
         check("images/directory/log", Some("symbolic link"));
-        check("images/pool/web", Some("which is not for VMs to name"));
+        check("images/pool/web", Some("which is in the reserved directory"));
         let everything = HostFiles {
             allow: vec!["/".into()],
             ..files.clone()

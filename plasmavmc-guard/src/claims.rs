@@ -52,7 +52,7 @@ fn highest(directory: &str) -> io::Result<Option<u64>> {
     let mut highest = None;
     for (count, entry) in fs::read_dir(directory)?.enumerate() {
         if count >= MOST_NAMES {
-            return Err(io::Error::other("too many names"));
+            return Err(io::Error::other("too many directory entries"));
         }
         let entry = entry?;
         let number = entry.file_name().to_str().and_then(parse);

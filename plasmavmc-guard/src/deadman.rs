@@ -28,7 +28,7 @@ pub struct Deadman {
 
 /// The lease belongs to a session that another one has replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the lease is of an earlier session: the one held is of epoch {held}")]
+#[error("the lease belongs to an earlier session: the current epoch is {held}")]
 pub struct StaleEpoch {
     pub held: Epoch,
 }

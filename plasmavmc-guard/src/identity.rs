@@ -11,12 +11,8 @@ use plasmavmc_types::VmId;
 /// The start time of a process in clock ticks since boot: field 22 of its stat file. An exec does not change it.
 pub fn start_ticks(pid: i32) -> io::Result<u64> {
     let stat = fs::read(format!("/proc/{pid}/stat"))?;
-    parse_start_ticks(&stat).ok_or_else(|| {
-        io::Error::new(
-            io::ErrorKind::InvalidData,
-            format!("/proc/{pid}/stat is not understood"),
-        )
-    })
+    parse_start_ticks(&stat)
+        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, format!("cannot parse /proc/{pid}/stat")))
 }
 
 /// Whether a signal has stopped a process: state `T`.

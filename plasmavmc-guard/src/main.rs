@@ -8,17 +8,17 @@ use plasmavmc_guard::starting::{self, HELD};
 use plasmavmc_guard::{claims, daemon, launch, sentinel};
 
 const USAGE: &str = "\
-The parent of every QEMU on this host.
+Supervises every QEMU process on this host.
 
-  plasmavmc-guard start --dir DIRECTORY [--leave-running]   start one in the background, unless one serves DIRECTORY
-  plasmavmc-guard run --dir DIRECTORY [--leave-running]     be one, in the foreground
+  plasmavmc-guard start --dir DIRECTORY [--leave-running]   start in the background, unless already running in DIRECTORY
+  plasmavmc-guard run --dir DIRECTORY [--leave-running]     run in the foreground
   plasmavmc-guard --help | --version
 
-DIRECTORY belongs on a tmpfs, as /run/plasmavmc/guard. It holds guard.sock, guard.lock, guard.log and a record for
-each child. SIGHUP replaces the program in place and keeps all children. SIGTERM ends a guard that holds no
-running child; with --leave-running it ends in any case, the children go on, and the next guard adopts them.
-Leased children are stopped by its end, however it comes, until the next guard has a lease and an order to thaw.
-`launch`, `resume`, `can-resume`, `read-claims` and `stop-on-death` are orders of a guard to itself.
+DIRECTORY should be on a tmpfs, such as /run/plasmavmc/guard. It contains guard.sock, guard.lock, guard.log and a
+record for each VM. SIGHUP upgrades the guard in place and keeps all VMs. SIGTERM stops the guard only if no VM is
+running; with --leave-running the guard always exits, and the next guard adopts the VMs.
+If the guard exits for any reason, HA VMs are frozen until the next guard receives a lease and a thaw request.
+`launch`, `resume`, `can-resume`, `read-claims` and `stop-on-death` are internal commands.
 ";
 
 enum Invocation {
@@ -77,7 +77,7 @@ fn finish<E: Into<anyhow::Error>>(outcome: Result<(), E>) -> ExitCode {
 }
 
 fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Invocation, String> {
-    let command = arguments.next().ok_or("what should it do?")?;
+    let command = arguments.next().ok_or("a command is required")?;
     match command.as_str() {
         "run" => parse_options(arguments).map(Invocation::Run),
         "start" => parse_options(arguments).map(Invocation::Start),
@@ -88,7 +88,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Invocation, Stri
         claims::COMMAND => Ok(Invocation::ReadClaims),
         "--help" | "-h" | "help" => Ok(Invocation::Help),
         "--version" | "-V" => Ok(Invocation::Version),
-        other => Err(format!("{other:?} is no command")),
+        other => Err(format!("unknown command {other:?}")),
     }
 }
 
@@ -97,12 +97,12 @@ fn parse_options(mut arguments: impl Iterator<Item = String>) -> Result<Options,
     let mut leave_running = false;
     while let Some(argument) = arguments.next() {
         match argument.as_str() {
-            "--dir" => directory = Some(arguments.next().ok_or("--dir wants a directory")?),
+            "--dir" => directory = Some(arguments.next().ok_or("--dir requires a directory")?),
             "--leave-running" => leave_running = true,
-            other => return Err(format!("{other:?} is no option")),
+            other => return Err(format!("unknown option {other:?}")),
         }
     }
-    let directory = directory.ok_or("--dir DIRECTORY is missing")?;
+    let directory = directory.ok_or("--dir DIRECTORY is required")?;
     // The guard changes into its directory, so paths that it keeps must be absolute.
     let directory = std::path::absolute(PathBuf::from(directory)).map_err(|error| format!("--dir: {error}"))?;
     Ok(Options {

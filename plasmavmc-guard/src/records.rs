@@ -97,7 +97,7 @@ impl Record {
 
 #[derive(Debug, thiserror::Error)]
 pub enum DirectoryError {
-    #[error("another guard holds this directory: talk to that one, or give this one a directory of its own")]
+    #[error("another guard is using this directory: connect to that guard or use a different directory")]
     Held,
     #[error("cannot {action}")]
     Io {
@@ -118,7 +118,7 @@ pub fn enter(directory: &Path) -> Result<OwnedFd, DirectoryError> {
     builder.recursive(true).mode(0o700);
     builder
         .create(directory)
-        .map_err(cannot("make the guard's directory"))?;
+        .map_err(cannot("create the guard's directory"))?;
     std::env::set_current_dir(directory).map_err(cannot("enter the guard's directory"))?;
     let lock = OpenOptions::new()
         .write(true)
@@ -126,11 +126,11 @@ pub fn enter(directory: &Path) -> Result<OwnedFd, DirectoryError> {
         .truncate(false)
         .mode(0o600)
         .open(LOCK)
-        .map_err(cannot("open the lock of the guard's directory"))?;
+        .map_err(cannot("open the guard's lock file"))?;
     take(&lock)?;
     builder
         .create(RECORDS)
-        .map_err(cannot("make the directory for records"))?;
+        .map_err(cannot("create the records directory"))?;
     Ok(lock.into())
 }
 
@@ -192,12 +192,12 @@ pub fn remove_named(name: &str) -> io::Result<()> {
 fn read(name: &str) -> Result<Record, String> {
     let file = File::open(format!("{RECORDS}/{name}")).map_err(|error| error.to_string())?;
     let text = io::read_to_string(io::Read::take(file, LONGEST_RECORD_BYTES)).map_err(|error| error.to_string())?;
-    let record: Record = serde_json::from_str(&text).map_err(|error| format!("not a record: {error}"))?;
+    let record: Record = serde_json::from_str(&text).map_err(|error| format!("invalid record: {error}"))?;
     if record.v != VERSION {
-        return Err(format!("version {}, not {VERSION}", record.v));
+        return Err(format!("unsupported version {}, expected {VERSION}", record.v));
     }
     if name != file_name(record.key.vm) {
-        return Err(format!("it is about VM {}", record.key.vm));
+        return Err(format!("the record belongs to VM {}", record.key.vm));
     }
     Ok(record)
 }

@@ -24,7 +24,7 @@ pub fn take() -> Standing {
         memory_not_locked: lock_memory().err(),
         not_realtime: crate::sys::schedule_round_robin()
             .err()
-            .map(|error| format!("SCHED_RR is refused ({error}): give it CAP_SYS_NICE or LimitRTPRIO=1")),
+            .map(|error| format!("cannot enable SCHED_RR ({error}): grant the guard CAP_SYS_NICE or LimitRTPRIO=1")),
     }
 }
 
@@ -39,10 +39,11 @@ fn lock_memory() -> Result<(), String> {
         && !is_exempt
     {
         return Err(format!(
-            "the limit for locked memory stays ({errno}): give it CAP_IPC_LOCK or LimitMEMLOCK=infinity"
+            "cannot raise the locked memory limit ({errno}): grant the guard CAP_IPC_LOCK or \
+             LimitMEMLOCK=infinity"
         ));
     }
-    mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE).map_err(|errno| format!("mlockall is refused ({errno})"))
+    mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE).map_err(|errno| format!("mlockall failed ({errno})"))
 }
 
 /// Two for a child, one for a client.

@@ -62,7 +62,7 @@ fn start_one(options: &Options) -> Result<Child> {
         .recursive(true)
         .mode(0o700)
         .create(directory)
-        .with_context(|| format!("cannot make {}", directory.display()))?;
+        .with_context(|| format!("cannot create {}", directory.display()))?;
     let path = directory.join(LOG);
     let log = OpenOptions::new().append(true).create(true).mode(0o600).open(&path);
     let log = log.with_context(|| format!("cannot open {}", path.display()))?;
@@ -85,7 +85,7 @@ fn start_one(options: &Options) -> Result<Child> {
 fn says_ready(mut stdout: ChildStdout, deadline: Instant) -> Result<bool> {
     let left = deadline.saturating_duration_since(Instant::now());
     if !is_readable_within(&stdout, left)? {
-        bail!("the guard did not listen within {PATIENCE:?}");
+        bail!("the guard did not start listening within {PATIENCE:?}");
     }
     let mut word = [0; READY.len()];
     match io::Read::read_exact(&mut stdout, &mut word) {
@@ -101,7 +101,7 @@ fn wait_until(guard: &mut Child, deadline: Instant) -> Result<Option<i32>> {
         rustix::process::PidfdFlags::empty(),
     )?;
     if !is_readable_within(&pidfd, deadline.saturating_duration_since(Instant::now()))? {
-        bail!("the guard neither listens nor ends: pid {}", guard.id());
+        bail!("the guard is not listening and has not exited: pid {}", guard.id());
     }
     Ok(guard.wait()?.code())
 }
@@ -115,7 +115,7 @@ fn wait_for_the_other(options: &Options, deadline: Instant) -> Result<()> {
         }
     }
     bail!(
-        "a process holds {} but does not listen: it may be a guard that hangs",
+        "a process has locked {} but is not listening: possibly a hung guard",
         options.directory.join("guard.lock").display()
     )
 }

@@ -53,7 +53,7 @@ impl FromStr for Fingerprint {
         let bytes = bytes.and_then(|bytes| bytes.try_into().ok());
         bytes
             .map(Self)
-            .ok_or_else(|| format!("{text:?} is no fingerprint of a cluster"))
+            .ok_or_else(|| format!("invalid cluster fingerprint {text:?}"))
     }
 }
 
@@ -86,8 +86,8 @@ impl Authority {
     /// Reads what [`certificate_pem`](Self::certificate_pem) and [`key_pem`](Self::key_pem) returned.
     pub fn from_pem(certificate_pem: &str, key_pem: &str) -> Result<Self, String> {
         let certificate = CertificateDer::from_pem_slice(certificate_pem.as_bytes())
-            .map_err(|error| format!("the certificate cannot be read: {error}"))?;
-        KeyPair::from_pem(key_pem).map_err(|error| format!("the key cannot be read: {error}"))?;
+            .map_err(|error| format!("invalid certificate: {error}"))?;
+        KeyPair::from_pem(key_pem).map_err(|error| format!("invalid key: {error}"))?;
         Ok(Self {
             certificate,
             certificate_pem: certificate_pem.to_owned(),

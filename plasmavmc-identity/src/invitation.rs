@@ -73,7 +73,7 @@ impl FromStr for Invitation {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let incomplete = || {
-            "this is not the whole text; copy everything from its first character to the port at its end, such as \
+            "the invitation is incomplete; copy all of it, including the port at the end, such as \
              3f2a...@10.0.0.1:50051"
                 .to_owned()
         };

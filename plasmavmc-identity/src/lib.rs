@@ -33,10 +33,10 @@ pub enum IdentityError {
     },
     #[error("{path} is damaged ({reason}); copy it from another host of the cluster")]
     Damaged { path: PathBuf, reason: String },
-    #[error("a certificate cannot be made")]
+    #[error("failed to create a certificate")]
     Make(#[from] rcgen::Error),
-    #[error("TLS cannot be set up")]
+    #[error("failed to set up TLS")]
     Tls(#[from] rustls::Error),
-    #[error("TLS cannot be set up")]
+    #[error("failed to set up TLS")]
     Verifier(#[from] rustls::client::VerifierBuilderError),
 }

@@ -165,7 +165,7 @@ fn certificate_of(
             .open(file);
         let _ = opened.and_then(|mut file| file.write_all((heading + &pem).as_bytes()));
     }
-    Ok(read(&pem).ok_or_else(|| Error::General("a new certificate cannot be read".to_owned()))?)
+    Ok(read(&pem).ok_or_else(|| Error::General("failed to parse the new certificate".to_owned()))?)
 }
 
 /// A new certificate and its key, in PEM.

@@ -33,16 +33,16 @@ const SPAWN_PATIENCE: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
 pub enum GuardClientError {
-    #[error("no guard runs and none can be started: {0}")]
+    #[error("no guard is running and none can be started: {0}")]
     NoGuard(#[from] EnsureError),
     #[error(transparent)]
     Call(#[from] CallError),
     /// The command may have been carried out: list the guard's processes to find out.
-    #[error("it is not known whether the guard did it, and no guard can be asked")]
+    #[error("the result of the request is unknown: the guard is unreachable")]
     Unknown(#[source] Box<GuardClientError>),
-    #[error("the guard was asked for {} s without an answer; it may still do it", after.as_secs_f32())]
+    #[error("the guard did not respond within {} s; the request might still complete", after.as_secs_f32())]
     TimedOut { after: Duration },
-    #[error("the end of process {pid} cannot be watched")]
+    #[error("cannot monitor process {pid}")]
     Watch {
         pid: i32,
         #[source]

@@ -53,7 +53,7 @@ impl Launch for Command {
             runtime: Handle::current(),
             answer,
         };
-        let ended = || io::Error::other("the thread that starts programs has ended");
+        let ended = || io::Error::other("the process launcher thread has exited");
         starts.send(start).await.map_err(|_| ended())?;
         child.await.map_err(|_| ended())?
     }

@@ -46,13 +46,13 @@ pub enum LayerError {
     Image(#[from] ImageError),
     #[error(transparent)]
     Refused(#[from] Refused),
-    #[error("the files of a disk cannot be read or changed")]
+    #[error("cannot read or modify the disk files")]
     Io(#[from] io::Error),
     #[error("disk {0} was opened by an older version, or its files have changed since: restart or migrate the VM once")]
     Differs(ShortName),
-    #[error("disk {0} has too many layers: try again when those of deleted snapshots are merged")]
+    #[error("disk {0} has too many layers: try again after deleted snapshots have been merged")]
     TooLong(ShortName),
-    #[error("two layers of disk {disk} were not merged: {problem}")]
+    #[error("failed to merge two layers of disk {disk}: {problem}")]
     NotMerged { disk: ShortName, problem: String },
 }
 
@@ -241,7 +241,7 @@ async fn await_merge(qmp: &Qmp, disk: &ShortName, must_end: impl Fn() -> bool) -
         if job["current-progress"] != seen {
             (advanced, seen) = (Instant::now(), job["current-progress"].clone());
         } else if advanced.elapsed() > STALLED {
-            return Err(failed("the storage does not answer"));
+            return Err(failed("the storage is not responding"));
         }
         let _ = timeout(LOOK, events.next()).await;
     }

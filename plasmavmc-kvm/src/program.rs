@@ -40,11 +40,11 @@ impl Limits {
 pub(crate) enum ProgramError {
     #[error("{} was not found", program.display())]
     Missing { program: PathBuf },
-    #[error("{} cannot be run", program.display())]
+    #[error("cannot run {}", program.display())]
     Start { program: PathBuf, source: io::Error },
-    #[error("{} did not end within {} ms", program.display(), deadline.as_millis())]
+    #[error("{} timed out after {} ms", program.display(), deadline.as_millis())]
     Deadline { program: PathBuf, deadline: Duration },
-    #[error("{} said more than {MAX_OUTPUT_BYTES} bytes", program.display())]
+    #[error("{} printed more than {MAX_OUTPUT_BYTES} bytes", program.display())]
     OutputTooLong { program: PathBuf },
     /// The program exited with an error.
     #[error("{complaint}")]

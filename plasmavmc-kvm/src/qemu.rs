@@ -49,7 +49,7 @@ impl Qemu {
     fn checked(program: PathBuf, output: &[u8]) -> Result<Self, Refused> {
         let text = String::from_utf8_lossy(output);
         let Some(version) = QemuVersion::read(&text) else {
-            return Err(failed(&program, "does not tell its version".to_owned()));
+            return Err(failed(&program, "did not report its version".to_owned()));
         };
         if version < QemuVersion::OLDEST {
             return Err(Refused::new("qemu", Reason::QemuTooOld { found: version }));
@@ -155,7 +155,7 @@ mod tests {
             "6.2.0, which is older than 7.2.0. Install QEMU 7.2.0",
         )
         .await;
-        check("true", "does not tell its version").await;
+        check("true", "did not report its version").await;
         check("echo broken >&2; exit 1", "broken").await;
         let missing = Qemu::find(Some(&directory.path().join("none"))).await.unwrap_err();
         assert!(matches!(missing.reason, Reason::ProgramMissing { .. }), "{missing}");

@@ -28,31 +28,31 @@ pub enum Reason {
     QemuTooOld { found: QemuVersion },
     #[error("does not work: {program} {problem}")]
     ProgramFailed { program: String, problem: String },
-    #[error("is {machine}, which this host's QEMU does not know")]
+    #[error("is {machine}, which this host's QEMU does not support")]
     UnknownMachine {
         machine: MachineType,
         newest: Option<String>,
     },
-    #[error("is {wanted_mb} MB, but the host has {host_mb} MB in all")]
+    #[error("is {wanted_mb} MB, but the host has {host_mb} MB in total")]
     MemoryExceedsHost { wanted_mb: u64, host_mb: u64 },
-    #[error("names bridge {bridge}, which this host does not have")]
+    #[error("refers to bridge {bridge}, which does not exist on this host")]
     NoBridge { bridge: String },
-    #[error("names {interface}, which is no bridge")]
+    #[error("refers to {interface}, which is not a bridge")]
     NotABridge { interface: String },
-    #[error("asks for UEFI{}, but this host has no such firmware", if *secure_boot { " with secure boot" } else { "" })]
+    #[error("requires UEFI{}, but this host has no such firmware", if *secure_boot { " with secure boot" } else { "" })]
     NoFirmware { secure_boot: bool },
-    #[error("needs a disk in a pool, beside which its state is kept")]
+    #[error("requires a disk in a pool, where its state is stored")]
     NoVolume,
 
     #[error("is {}, which does not exist", path.display())]
     Missing { path: PathBuf },
-    #[error("is {}, which is no file and no block device", path.display())]
+    #[error("is {}, which is not a file or block device", path.display())]
     NotAFile { path: PathBuf },
-    #[error("is {}, which lies in no directory that this host opens to VMs", path.display())]
+    #[error("is {}, which is outside the directories allowed for VMs on this host", path.display())]
     NotAllowed { path: PathBuf, allowed: Vec<PathBuf> },
-    #[error("is {}, which lies in {}, which is not for VMs to name", path.display(), directory.display())]
+    #[error("is {}, which is in the reserved directory {}", path.display(), directory.display())]
     Reserved { path: PathBuf, directory: PathBuf },
-    #[error("is {}, which leads to {} by a symbolic link", path.display(), real.display())]
+    #[error("is {}, which resolves to {} through a symbolic link", path.display(), real.display())]
     Link { path: PathBuf, real: PathBuf },
     #[error("is {}, which is write-protected, most likely because other disks are clones of it", path.display())]
     Protected { path: PathBuf },
@@ -60,9 +60,9 @@ pub enum Reason {
     NotReadable { path: PathBuf, problem: String },
     #[error("is {}, which cannot be written: {problem}", path.display())]
     ReadOnly { path: PathBuf, problem: String },
-    #[error("is {}, which exists already", path.display())]
+    #[error("is {}, which already exists", path.display())]
     Exists { path: PathBuf },
-    #[error("is {}, which did not answer within {waited_ms} ms", path.display())]
+    #[error("is {}, which did not respond within {waited_ms} ms", path.display())]
     StorageHangs { path: PathBuf, waited_ms: u128 },
     #[error("is {expected}, but {} is {found}", path.display())]
     WrongFormat {
@@ -79,7 +79,7 @@ pub enum Reason {
         found_bytes: u64,
     },
     #[error(
-        "is {} MB, but {} has {} MB, and an image never shrinks",
+        "is {} MB, but {} has {} MB, and an image cannot shrink",
         wanted_bytes >> 20,
         path.display(),
         found_bytes.div_ceil(1 << 20)
@@ -89,22 +89,22 @@ pub enum Reason {
         wanted_bytes: u64,
         found_bytes: u64,
     },
-    #[error("is {}, which stands on {found:?}, while the specification says {}", path.display(), named_or_none(named))]
+    #[error("is {}, which has the backing file {found:?}, but the configuration specifies {}", path.display(), named_or_none(named))]
     BackingDiffers {
         path: PathBuf,
         found: String,
         named: Option<PathBuf>,
     },
-    #[error("is {}, which stands on no image, while the specification names {}", path.display(), named.display())]
+    #[error("is {}, which has no backing file, but the configuration specifies {}", path.display(), named.display())]
     BackingUnused { path: PathBuf, named: PathBuf },
-    #[error("is {}, which keeps its data in another file", path.display())]
+    #[error("is {}, which uses an external data file", path.display())]
     ExternalData { path: PathBuf },
     #[error("is {}, which is in use by another process", path.display())]
     InUse { path: PathBuf },
-    #[error("is {}, which {writer} writes: what a clone is made of must never change", path.display())]
+    #[error("is {}, which {writer} writes to: a base image must never change", path.display())]
     Written { path: PathBuf, writer: String },
     #[error(
-        "is {}, where {} MB are free, and {} MB were asked for",
+        "is {}, which has {} MB free, but {} MB are required",
         directory.display(), free_bytes >> 20, wanted_bytes.div_ceil(1 << 20)
     )]
     NoSpace {
@@ -115,15 +115,15 @@ pub enum Reason {
     #[error("is none or directsync, which the file system of {} does not support", path.display())]
     NoDirectIo { path: PathBuf },
 
-    #[error("is {location}, whose path on this host nobody told")]
+    #[error("is {location}, whose path on this host is unknown")]
     NotPlaced { location: DiskLocation },
-    #[error("has {wanted} queues, but {given} tap descriptors were made")]
+    #[error("has {wanted} queues, but {given} tap descriptors were created")]
     TapsDiffer { wanted: u16, given: usize },
     #[error("is {text:?}, which {problem}")]
     UnsafeText { text: String, problem: &'static str },
-    #[error("does not fit: machine type {machine} has room for {room}")]
+    #[error("does not fit: machine type {machine} supports at most {room}")]
     NoSlot { machine: MachineType, room: u8 },
-    #[error("is a bus whose disks cannot have replicas")]
+    #[error("is a bus that does not support replicas")]
     NoCopies,
     #[error("cannot be plugged into a running VM: {problem}")]
     NotHotPluggable { problem: &'static str },
@@ -144,7 +144,7 @@ impl fmt::Display for FormatName {
 
 fn named_or_none(named: &Option<PathBuf>) -> String {
     match named {
-        None => "that it stands on none".to_owned(),
+        None => "none".to_owned(),
         Some(path) => path.display().to_string(),
     }
 }
@@ -174,9 +174,9 @@ impl Reason {
         match self {
             Reason::ProgramMissing { program } if program.ends_with("qemu-img") => "Install qemu-utils.".to_owned(),
             Reason::ProgramMissing { program } if program == "swtpm" => "Install swtpm.".to_owned(),
-            Reason::ProgramMissing { .. } => "Install qemu-system-x86, or say where it is.".to_owned(),
+            Reason::ProgramMissing { .. } => "Install qemu-system-x86, or specify its path.".to_owned(),
             Reason::QemuTooOld { .. } => format!("Install QEMU {} or newer.", QemuVersion::OLDEST),
-            Reason::ProgramFailed { program, .. } => format!("Run {program} by hand to see what it says."),
+            Reason::ProgramFailed { program, .. } => format!("Run {program} manually to see its output."),
             Reason::UnknownMachine {
                 newest: Some(newest), ..
             } => {
@@ -184,12 +184,14 @@ impl Reason {
             }
             Reason::UnknownMachine { newest: None, .. } => "Use q35 or pc.".to_owned(),
             Reason::MemoryExceedsHost { host_mb, .. } => {
-                format!("Ask for less than {host_mb} MB, or for a bigger host.")
+                format!("Specify less than {host_mb} MB, or use a host with more memory.")
             }
-            Reason::NoBridge { bridge } => format!("Create it (ip link add {bridge} type bridge), or name another."),
-            Reason::NotABridge { .. } => "Name a bridge.".to_owned(),
+            Reason::NoBridge { bridge } => {
+                format!("Create it (ip link add {bridge} type bridge), or specify another bridge.")
+            }
+            Reason::NotABridge { .. } => "Specify a bridge.".to_owned(),
             Reason::NoFirmware { .. } => "Install ovmf, or use BIOS.".to_owned(),
-            Reason::NoVolume => "Add a disk in a pool, or do without a TPM.".to_owned(),
+            Reason::NoVolume => "Add a disk in a pool, or remove the TPM.".to_owned(),
             Reason::Missing { .. } => "Create it, or correct the path.".to_owned(),
             Reason::NotAllowed { allowed, .. } => {
                 let directories: Vec<String> = allowed
@@ -198,43 +200,45 @@ impl Reason {
                     .collect();
                 let put = match directories.as_slice() {
                     [] => String::new(),
-                    directories => format!("Put the file below {}, or add", directories.join(" or ")),
+                    directories => format!("Move the file to {}, or add", directories.join(" or ")),
                 };
                 let add = if put.is_empty() { "Add" } else { put.as_str() };
-                format!("{add} its directory to allow under [files] in the settings of this host.")
+                format!("{add} its directory to allow under [files] in the configuration of this host.")
             }
-            Reason::Reserved { .. } => "Name a volume by its pool; copy anything else to another directory.".to_owned(),
-            Reason::Link { .. } => "Name the file itself.".to_owned(),
+            Reason::Reserved { .. } => {
+                "Specify a volume by its pool, or copy the file to another directory.".to_owned()
+            }
+            Reason::Link { .. } => "Specify the resolved path.".to_owned(),
             Reason::Protected { path } => format!(
                 "Use a clone of it (from=), or open it read-only. If no disk is a clone of it any more: chmod u+w {}",
                 path.display()
             ),
-            Reason::NotAFile { .. } => "Name an image file or a block device.".to_owned(),
+            Reason::NotAFile { .. } => "Specify an image file or a block device.".to_owned(),
             Reason::NotReadable { .. } => "Correct its owner and permissions.".to_owned(),
             Reason::ReadOnly { .. } => "Make it writable, or open it read-only.".to_owned(),
             Reason::Exists { .. } => "Choose another name, or delete it first.".to_owned(),
-            Reason::StorageHangs { .. } => "See whether its storage can be reached, and try again.".to_owned(),
-            Reason::WrongFormat { .. } => "Set the format it has, or convert it.".to_owned(),
-            Reason::Corrupt { .. } => "Restore it from a backup; `qemu-img check` says more.".to_owned(),
-            Reason::SizeDiffers { .. } => "Set the size it has, or resize the image first.".to_owned(),
-            Reason::WouldShrink { .. } => "Ask for a size that is at least as large.".to_owned(),
+            Reason::StorageHangs { .. } => "Check that the storage is reachable, and try again.".to_owned(),
+            Reason::WrongFormat { .. } => "Specify the actual format, or convert the image.".to_owned(),
+            Reason::Corrupt { .. } => "Restore it from a backup; run `qemu-img check` for details.".to_owned(),
+            Reason::SizeDiffers { .. } => "Specify the actual size, or resize the image first.".to_owned(),
+            Reason::WouldShrink { .. } => "Specify at least the current size.".to_owned(),
             Reason::BackingDiffers { .. } => {
-                "If it is meant to be a clone of that image, name it under backing; otherwise convert it.".to_owned()
+                "If the disk is a clone of that image, specify the image as backing; otherwise \
+                 convert the disk."
+                    .to_owned()
             }
-            Reason::BackingUnused { .. } => "Leave out the backing, or make the image anew as a clone.".to_owned(),
-            Reason::ExternalData { .. } => "Convert it to an image that keeps its own data.".to_owned(),
-            Reason::InUse { .. } => "Stop what uses it; a VM that was killed lets go of it at once.".to_owned(),
-            Reason::Written { .. } => {
-                "Shut down what writes it, copy the file, and make the clone of the copy.".to_owned()
-            }
+            Reason::BackingUnused { .. } => "Omit backing, or recreate the image as a clone.".to_owned(),
+            Reason::ExternalData { .. } => "Convert it to a self-contained image.".to_owned(),
+            Reason::InUse { .. } => "Stop that process; a force-stopped VM releases the file immediately.".to_owned(),
+            Reason::Written { .. } => "Stop the writer, copy the file, and clone the copy.".to_owned(),
             Reason::NoSpace { .. } => "Free some space there, or use another directory.".to_owned(),
             Reason::NoDirectIo { .. } => "Use cache writeback.".to_owned(),
-            Reason::NotPlaced { .. } => "See whether its pool is available on this host.".to_owned(),
-            Reason::TapsDiffer { .. } => "Make one descriptor for each queue.".to_owned(),
+            Reason::NotPlaced { .. } => "Check that the pool is available on this host.".to_owned(),
+            Reason::TapsDiffer { .. } => "Create one descriptor for each queue.".to_owned(),
             Reason::UnsafeText { .. } => "Rename it.".to_owned(),
             Reason::NoSlot { .. } => "Use fewer devices, the virtio_scsi bus, or machine type q35.".to_owned(),
             Reason::NoCopies => "Use virtio_blk.".to_owned(),
-            Reason::NotHotPluggable { .. } => "Change the specification and restart the VM.".to_owned(),
+            Reason::NotHotPluggable { .. } => "Change the configuration and restart the VM.".to_owned(),
         }
     }
 }

@@ -159,7 +159,7 @@ fn open(device: &Path) -> Result<OwnedFd, NetError> {
 fn not_entered(errno: Errno) -> NetError {
     match errno {
         Errno::EPERM => NetError::NotPermitted {
-            what: "make a network namespace".to_owned(),
+            what: "create a network namespace".to_owned(),
             capability: "CAP_SYS_ADMIN",
         },
         _ => failed(errno.into()),

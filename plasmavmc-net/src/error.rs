@@ -8,24 +8,30 @@ use plasmavmc_types::MacAddress;
 
 #[derive(Debug, thiserror::Error)]
 pub enum NetError {
-    #[error("{program} is missing, and networks of VMs need it: install the Debian package {package}")]
+    #[error(
+        "{program} is required for VM networking but was not found: install the Debian package \
+         {package}"
+    )]
     Missing {
         program: &'static str,
         package: &'static str,
     },
     #[error(
-        "no right to {what}: networks of VMs need {capability} (run the server as root, or add \
-         AmbientCapabilities={capability} to its systemd unit)"
+        "no permission to {what}: VM networking requires {capability} (run the server as root, or \
+         add AmbientCapabilities={capability} to its systemd unit)"
     )]
     NotPermitted { what: String, capability: &'static str },
     /// The program reported an error. It may have done a part of its work.
     #[error("{program} failed: {complaint}")]
     Failed { program: &'static str, complaint: String },
-    #[error("{program} did not end within {} s", deadline.as_secs())]
+    #[error("{program} timed out after {} s", deadline.as_secs())]
     Late { program: &'static str, deadline: Duration },
-    #[error("the MAC address {mac} is in use on this host, by another VM or by a QEMU that is still ending")]
+    #[error(
+        "the MAC address {mac} is in use on this host, by another VM or by a QEMU process that is \
+         still exiting"
+    )]
     AddressInUse { mac: MacAddress },
-    #[error("{program} printed something unexpected: its version may be too old or too new")]
+    #[error("unexpected output from {program}: its version may be too old or too new")]
     Unreadable {
         program: &'static str,
         #[source]

@@ -16,7 +16,7 @@ const LOST: [(&str, &str, &[&str]); 2] = [
     ),
     (
         "forward",
-        "all packets to and from the world",
+        "all external traffic",
         &["iifname \"pn*\"", "oifname \"pn*\""],
     ),
 ];
@@ -74,8 +74,8 @@ fn warning(chain: &str, lost: &str, conditions: &[&str]) -> String {
         .iter()
         .map(|condition| format!("nft insert rule {chain} '{condition}' accept"));
     format!(
-        "the firewall of this host (chain {chain}) drops {lost}, as Docker and ufw set it up. Let them pass, also in the \
-         firewall's own settings: {}",
+        "the host firewall (chain {chain}) drops {lost}, which is typical of Docker and ufw. \
+         Allow this traffic, and add the rules to the persistent firewall configuration: {}",
         remedies.collect::<Vec<_>>().join(" && ")
     )
 }

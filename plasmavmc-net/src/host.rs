@@ -93,16 +93,14 @@ impl Host {
         BRIDGE.run(&["-batch", "-"], &batch).await?;
         if has_nat && let Err(error) = routing.forward() {
             warnings.push(format!(
-                "VMs in private networks do not reach the internet, because forwarding cannot be turned on ({error}): set \
-                 net.ipv4.ip_forward=1 in /etc/sysctl.d"
+                "VMs in private networks cannot reach the internet because IP forwarding could \
+                 not be enabled ({error}): set net.ipv4.ip_forward=1 in /etc/sysctl.d"
             ));
         }
         for network in &wanted.privates {
             if let Err(error) = names::serve(&self.state, &wanted, network, mtu, is_first).await {
                 let (name, error) = (&network.name, error.with_causes());
-                warnings.push(format!(
-                    "VMs in network {name} have no name server and no DHCP: {error}"
-                ));
+                warnings.push(format!("VMs in network {name} have no DNS or DHCP: {error}"));
             }
         }
         let ruleset: Value = NFT.read(&["--json", "list", "ruleset"]).await?;

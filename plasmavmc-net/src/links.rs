@@ -185,14 +185,16 @@ impl Seen {
         let mut warnings = Vec::new();
         if self.underlay(wanted).is_none() && wanted.privates.iter().any(|network| !network.peers.is_empty()) {
             warnings.push(format!(
-                "no network card of this host has its address {local}: VMs here do not reach VMs on other hosts"
+                "the host address {local} is not assigned to any network card: VMs on this host \
+                 cannot reach VMs on other hosts"
             ));
         }
         let mut peers = wanted.privates.iter().flat_map(|network| &network.peers);
         if let Some(other) = peers.find(|peer| peer.is_ipv4() != local.is_ipv4()) {
             warnings.push(format!(
-                "this host has the address {local} and another has {other}: their VMs do not reach each other, because \
-                 private networks need the same version of IP on all hosts"
+                "this host has the address {local} and another has {other}: their VMs cannot \
+                 reach each other because private networks require the same IP version on all \
+                 hosts"
             ));
         }
         warnings

@@ -115,7 +115,7 @@ pub async fn serve(
         None => DNSMASQ.run(&[&argument(&directory)], "").await.map(drop),
         Some(process) if has_news => {
             let told = pidfd_send_signal(&process, Signal::HUP);
-            told.map_err(|errno| NetError::file("make dnsmasq read", &directory)(errno.into()))
+            told.map_err(|errno| NetError::file("signal dnsmasq to reload", &directory)(errno.into()))
         }
         Some(_) => Ok(()),
     }
@@ -190,7 +190,7 @@ async fn end(process: OwnedFd) -> Result<(), NetError> {
         Err(panic) => panic.into(),
     };
     Err(NetError::Io {
-        what: "end dnsmasq".to_owned(),
+        what: "stop dnsmasq".to_owned(),
         source,
     })
 }

@@ -92,7 +92,7 @@ impl Alerter {
         let host = self.cache.read(|view| view.host_name(self.host));
         let delivered = deliver(Arc::clone(&self.local), ways, Message { host, begun, over }).await;
         if !delivered.problem.is_empty() {
-            tracing::warn!(problem = delivered.problem, "an alert has not arrived");
+            tracing::warn!(problem = delivered.problem, "failed to deliver an alert");
         }
         delivered
     }
@@ -100,7 +100,7 @@ impl Alerter {
     /// Returns whether the message has arrived.
     async fn tell_of_quorum(&self, ways: &Alerts, is_over: bool) -> bool {
         let name = self.cache.read(|view| view.host_name(self.host));
-        let text = vec![format!("host {name} does not reach a majority of the cluster")];
+        let text = vec![format!("host {name} cannot reach a majority of the cluster")];
         let (begun, over) = if is_over {
             (Vec::new(), text)
         } else {

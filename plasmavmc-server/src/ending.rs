@@ -21,9 +21,10 @@ const ENDS_WITHIN: Duration = Duration::from_secs(20);
 pub enum EndError {
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    #[error("the guard in {directory} did not do as it was told")]
+    #[error("request to the guard in {directory} failed")]
     Guard { directory: PathBuf, source: CallError },
-    #[error("of {left} VMs a process is left after {} s: they hang in the kernel, most often on storage", ENDS_WITHIN.as_secs())]
+    #[error("{left} VM(s) still have a process after {} s: blocked in the kernel, usually on storage \
+         I/O", ENDS_WITHIN.as_secs())]
     Left { left: usize },
 }
 

@@ -35,7 +35,7 @@ pub fn main() -> ExitCode {
         }
     };
     if config.check_config {
-        println!("the settings are fine");
+        println!("the configuration is valid");
         return ExitCode::SUCCESS;
     }
     log_to_stderr(&config.log);
@@ -62,7 +62,7 @@ fn run(config: Config) -> anyhow::Result<()> {
         .thread_name("plasmavmc")
         .enable_all()
         .build()
-        .context("threads cannot be started")?;
+        .context("failed to start threads")?;
     let outcome = runtime.block_on(async {
         let stop = CancellationToken::new();
         task::spawn(stop_on_signal(stop.clone())?);
@@ -76,7 +76,7 @@ fn recover(config: &Config, how: &RecoverFlags) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
-        .context("threads cannot be started")?;
+        .context("failed to start threads")?;
     let outcome = runtime.block_on(crate::recover::recover(config, how));
     runtime.shutdown_timeout(LEAVE_WITHIN);
     Ok(outcome?)
@@ -86,10 +86,10 @@ fn end_vms(config: &Config) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .context("threads cannot be started")?;
+        .context("failed to start threads")?;
     match runtime.block_on(crate::ending::end_vms(&config.directories.guard))? {
-        0 => tracing::info!("no QEMU was left"),
-        ended => tracing::warn!("killed what had not powered off: {ended}"),
+        0 => tracing::info!("no QEMU processes were running"),
+        ended => tracing::warn!("killed {ended} VM(s) that had not powered off"),
     }
     Ok(())
 }
@@ -99,25 +99,25 @@ fn change(work: impl Future<Output = Result<(), BridgeError>>) -> anyhow::Result
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .context("threads cannot be started")?;
+        .context("failed to start threads")?;
     Ok(runtime.block_on(work)?)
 }
 
 fn take_over(config: &Config, instance: InstanceNonce) -> anyhow::Result<()> {
     Instance::note_over(&config.directories.instance, instance)?;
-    tracing::info!("instance {instance} is over: start the server again, and this machine goes on in its place");
+    tracing::info!("instance {instance} is marked as replaced: restart the server to complete the takeover");
     Ok(())
 }
 
 fn stop_on_signal(stop: CancellationToken) -> anyhow::Result<impl Future<Output = ()> + Send> {
-    let mut terminate = signal(SignalKind::terminate()).context("signals cannot be waited for")?;
-    let mut interrupt = signal(SignalKind::interrupt()).context("signals cannot be waited for")?;
+    let mut terminate = signal(SignalKind::terminate()).context("failed to install a signal handler")?;
+    let mut interrupt = signal(SignalKind::interrupt()).context("failed to install a signal handler")?;
     Ok(async move {
         tokio::select! {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }
-        tracing::info!("stopping; VMs run on");
+        tracing::info!("stopping; VMs keep running");
         stop.cancel();
     })
 }

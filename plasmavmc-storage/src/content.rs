@@ -66,7 +66,7 @@ impl Programs {
         match served.content.size_bytes == size_bytes {
             true => Ok((served, path, blocks)),
             false => Err(ReplicaError::io("read", &path)(io::Error::other(
-                "its size has changed",
+                "the file size changed",
             ))),
         }
     }
@@ -171,7 +171,7 @@ impl Writer {
         let disk = &mut self.served.content;
         let written = async {
             if start.saturating_add(data.len() as u64) > disk.size_bytes {
-                return Err(io::Error::other("the data lies beyond the end of the disk"));
+                return Err(io::Error::other("the data extends beyond the end of the disk"));
             }
             let mut present = vec![0; data.len()];
             disk.read(start, &mut present).await?;

@@ -48,7 +48,7 @@ pub async fn blocks(
         while let Some(line) = lines.next_line().await? {
             let extent: Extent = serde_json::from_str(line.trim_matches(['[', ']', ',']))?;
             if extent.start != end {
-                return Err(io::Error::other("qemu-img has left out a part of the disk"));
+                return Err(io::Error::other("the qemu-img map does not cover the whole disk"));
             }
             end += extent.length;
             if passes(&extent) {

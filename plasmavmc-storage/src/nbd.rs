@@ -38,7 +38,7 @@ impl Nbd {
     pub async fn open(mut stream: UnixStream, export: &str) -> io::Result<Self> {
         in_time(REQUEST_WITHIN, async {
             if (stream.read_u64().await?, stream.read_u64().await?) != (GREETING, OPTION) {
-                return Err(io::Error::other("another program answers"));
+                return Err(io::Error::other("the peer is not an NBD server"));
             }
             stream.read_u16().await?;
             let mut request = FLAGS.to_be_bytes().to_vec();
@@ -86,7 +86,7 @@ impl Nbd {
             stream.read_u64().await?,
         );
         match error {
-            _ if (reply, from) != (REPLY, start) => Err(io::Error::other("the answer belongs to no request")),
+            _ if (reply, from) != (REPLY, start) => Err(io::Error::other("the NBD reply does not match any request")),
             0 => Ok(()),
             error => Err(io::Error::from_raw_os_error(error.cast_signed())),
         }

@@ -24,7 +24,7 @@ const MAX_RESENDS: u32 = 2;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
-    #[error("others changed the same object at the same time ({attempts} attempts): try again")]
+    #[error("the object was modified concurrently ({attempts} attempts): try again")]
     Contended { attempts: u32 },
     #[error("this server has not received the latest changes within {} ms", .0.as_millis())]
     Behind(Duration),

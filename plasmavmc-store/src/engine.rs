@@ -262,7 +262,7 @@ impl Running {
             .change::<_, StoreError>(|view, _| Ok((decide(view), ())))
             .await
         {
-            tracing::debug!(operation = %self.id, %error, "the operation waits for the store");
+            tracing::debug!(operation = %self.id, %error, "the operation is waiting for the store");
             sleep(WRITE_INTERVAL).await;
         }
     }

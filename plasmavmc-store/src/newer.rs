@@ -50,7 +50,7 @@ impl Kv for KeepsNewer {
             return Err(KvError::Unavailable { reason });
         }
         if let Some(problem) = self.cache.unknown_format() {
-            let reason = format!("this version writes nothing: {problem}; update this host");
+            let reason = format!("this version cannot write to the store: {problem}; update this host");
             return Err(KvError::Unavailable { reason });
         }
         for op in &mut txn.success {

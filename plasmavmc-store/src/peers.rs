@@ -93,7 +93,7 @@ async fn answer<T>(
         Ok(answer) => Ok(answer?.into_inner()),
         Err(_) => {
             let seconds = within.as_secs();
-            Err(Status::unavailable(format!("it does not answer within {seconds} s")))
+            Err(Status::unavailable(format!("no response within {seconds} s")))
         }
     }
 }

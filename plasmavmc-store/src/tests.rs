@@ -34,7 +34,7 @@ fn bytes_that_are_no_value_are_errors_that_say_why() {
     check(
         Key::CONFIG,
         "{\"format\":3}",
-        "format 3 is not known to this version, which has 2",
+        "format 3 is not supported by this version, which uses format 2",
     );
     let config = String::from_utf8(Entry::from(config()).encode()).unwrap();
     check(Key::CONFIG, &config.replace("pack", "tetris"), "tetris");

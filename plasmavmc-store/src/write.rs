@@ -33,9 +33,9 @@ pub struct Committed {
 /// Why nothing was written. With [`KvError::OutcomeUnknown`], something may have been written.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WriteError {
-    #[error("something it was decided on has changed since: look again")]
+    #[error("the data was modified concurrently: try again")]
     Raced,
-    #[error("{key} is written without comparing what is there, which is a mistake in the program")]
+    #[error("internal error: {key} is written without a revision check")]
     Unguarded { key: Key },
     #[error(transparent)]
     Kv(#[from] KvError),
@@ -55,7 +55,7 @@ pub fn commit(kv: &dyn Kv, transaction: Transaction) -> BoxFuture<'_, Result<Com
 pub async fn commit_within(kv: &dyn Kv, transaction: Transaction, within: Duration) -> Result<Committed, WriteError> {
     let txn = txn_of(transaction)?;
     let Ok(answer) = tokio::time::timeout(within, kv.txn(txn)).await else {
-        let reason = format!("the store did not answer within {} ms", within.as_millis());
+        let reason = format!("the store did not respond within {} ms", within.as_millis());
         return Err(KvError::OutcomeUnknown { reason }.into());
     };
     let answer = answer?;

@@ -26,7 +26,7 @@ impl FromStr for Address {
     fn from_str(text: &str) -> Result<Self, Invalid> {
         let refuse = |problem: &str| Err(Invalid::whole("address", format!("{text:?} {problem}")));
         let Some((host, port)) = text.rsplit_once(':') else {
-            return refuse("has no port: write host:port");
+            return refuse("has no port: expected host:port");
         };
         // Digits only, because a number may also be written with a sign.
         let is_port = port.bytes().all(|byte| byte.is_ascii_digit()) && port.parse::<u16>().is_ok_and(|port| port > 0);
@@ -34,7 +34,7 @@ impl FromStr for Address {
             return refuse("has no port from 1 to 65535");
         }
         if host.contains([':', '[', ']']) && text.parse::<SocketAddrV6>().is_err() {
-            return refuse("has no IPv6 address in brackets: write [fd00::1]:50051");
+            return refuse("has no IPv6 address in brackets: expected a form like [fd00::1]:50051");
         }
         if !host.starts_with('[') && host.parse::<Ipv4Addr>().is_err() && !is_dns_name(host) {
             return refuse("has no host name before the port");

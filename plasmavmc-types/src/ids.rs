@@ -37,7 +37,7 @@ macro_rules! uuid_id {
             fn from_str(text: &str) -> Result<Self, Invalid> {
                 Uuid::try_parse(text)
                     .map(Self)
-                    .map_err(|_| Invalid::whole($what, format!("{text:?} is no UUID")))
+                    .map_err(|_| Invalid::whole($what, format!("{text:?} is not a UUID")))
             }
         }
     };
@@ -191,7 +191,7 @@ impl VmNumber {
         if (Self::MIN..=Self::MAX).contains(&number) {
             Ok(Self(number))
         } else {
-            let problem = format!("{number} is not in {} to {}", Self::MIN, Self::MAX);
+            let problem = format!("{number} is not between {} and {}", Self::MIN, Self::MAX);
             Err(Invalid::whole("vmid", problem))
         }
     }
@@ -221,7 +221,7 @@ impl FromStr for VmNumber {
     fn from_str(text: &str) -> Result<Self, Invalid> {
         let number = text
             .parse()
-            .map_err(|_| Invalid::whole("vmid", format!("{text:?} is no number")))?;
+            .map_err(|_| Invalid::whole("vmid", format!("{text:?} is not a number")))?;
         Self::new(number)
     }
 }
@@ -244,7 +244,7 @@ mod tests {
         assert_eq!(serde_json::to_string(&id).unwrap(), format!("\"{text}\""));
         assert_eq!(
             "web-1".parse::<VmId>().unwrap_err().to_string(),
-            "invalid VM id: \"web-1\" is no UUID"
+            "invalid VM id: \"web-1\" is not a UUID"
         );
     }
 

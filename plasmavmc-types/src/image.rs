@@ -20,7 +20,7 @@ fn refuse_image_name(text: &str) -> Option<String> {
     } else if text.len() > MAX_NAME_BYTES {
         format!("has {} bytes, at most {MAX_NAME_BYTES} are allowed", text.len())
     } else if let Some(bad) = text.chars().find(|c| !is_inner(*c)) {
-        format!("{text:?} has {bad:?}; a to z, 0 to 9, dots and hyphens are allowed")
+        format!("{text:?} contains {bad:?}; only a to z, 0 to 9, dots and hyphens are allowed")
     } else if !text.starts_with(|c: char| c.is_ascii_lowercase()) {
         format!("{text:?} must start with a letter from a to z")
     } else if text.ends_with(['.', '-']) || text.contains("..") {

@@ -123,7 +123,7 @@ impl Checks {
         allowed: std::ops::RangeInclusive<T>,
     ) {
         self.require(allowed.contains(&value), field, || {
-            format!("is {value}, allowed is {} to {}", allowed.start(), allowed.end())
+            format!("is {value}, expected {} to {}", allowed.start(), allowed.end())
         });
     }
 
@@ -144,7 +144,7 @@ impl Checks {
         for (index, value) in values.into_iter().enumerate() {
             if let Some(first) = seen.get(&value) {
                 let earlier = field_of(*first);
-                self.require(false, field_of(index), || format!("repeats {value} of {earlier}"));
+                self.require(false, field_of(index), || format!("duplicates {value} of {earlier}"));
             } else {
                 seen.insert(value, index);
             }
@@ -176,7 +176,7 @@ mod tests {
         let invalid = checks.finish(()).unwrap_err();
         assert_eq!(
             invalid.to_string(),
-            "invalid thing: size is 9, allowed is 1 to 5; names[2] repeats a of names[0]"
+            "invalid thing: size is 9, expected 1 to 5; names[2] duplicates a of names[0]"
         );
         assert!(invalid.mentions("size") && !invalid.mentions("names[0]"));
     }

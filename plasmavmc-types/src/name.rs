@@ -29,7 +29,7 @@ fn refuse_label(text: &str) -> Option<String> {
     } else if text.ends_with('-') {
         format!("{text:?} must not end with a hyphen")
     } else if let Some(bad) = text.chars().find(|c| !matches!(c, 'a'..='z' | '0'..='9' | '-')) {
-        format!("{text:?} has {bad:?}; a to z, 0 to 9 and hyphens are allowed")
+        format!("{text:?} contains {bad:?}; only a to z, 0 to 9 and hyphens are allowed")
     } else if Uuid::try_parse(text).is_ok() {
         format!("{text:?} looks like an id")
     } else {
@@ -77,7 +77,7 @@ checked_text!(
 checked_text!(
     /// The value of a label: `prod`.
     LabelValue,
-    "value of a label",
+    "label value",
     |text| refuse_word(text, MAX_BYTES)
 );
 checked_text!(
@@ -113,12 +113,12 @@ mod tests {
             ("101", "must start with a letter"),
             ("-a", "must start with a letter"),
             ("Web", "must start with a letter"),
-            ("wEb", "has 'E'"),
-            ("a.b", "has '.'"),
-            ("a b", "has ' '"),
-            ("naïve", "has 'ï'"),
-            ("a/../b", "has '/'"),
-            ("a,if=x", "has ','"),
+            ("wEb", "contains 'E'"),
+            ("a.b", "contains '.'"),
+            ("a b", "contains ' '"),
+            ("naïve", "contains 'ï'"),
+            ("a/../b", "contains '/'"),
+            ("a,if=x", "contains ','"),
             ("a-", "end with a hyphen"),
             ("abcdef01-0000-4000-8000-000000000001", "looks like an id"),
             ("abcdef0100004000800000000000000a", "looks like an id"),

@@ -98,11 +98,14 @@ impl Private {
             )
         });
         checks.require(subnet.network().is_private(), "subnet", || {
-            format!("is {subnet}, which is not one of the private ranges 10.0.0.0/8, 172.16.0.0/12 and 192.168.0.0/16")
+            format!(
+                "is {subnet}, which is not in one of the private ranges 10.0.0.0/8, 172.16.0.0/12 \
+                 and 192.168.0.0/16"
+            )
         });
         checks.require(subnet.addr() == subnet.network(), "subnet", || {
             format!(
-                "is {subnet}, which is an address in {}: name the network",
+                "is {subnet}, which is an address in {}: specify the network address",
                 subnet.trunc()
             )
         });

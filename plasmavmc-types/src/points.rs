@@ -96,8 +96,8 @@ impl Consistency {
     pub const fn sentence(self) -> &'static str {
         match self {
             Self::Frozen => "the guest's file systems were frozen",
-            Self::Off => "the VM was off",
-            Self::Crash => "no guest agent froze the file systems, so they are as after a power cut",
+            Self::Off => "the VM was stopped",
+            Self::Crash => "crash-consistent: no guest agent froze the file systems",
         }
     }
 }

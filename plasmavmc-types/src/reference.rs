@@ -24,7 +24,7 @@ impl FromStr for VmRef {
         if text.is_empty() {
             return Err(Invalid::whole(
                 "VM reference",
-                "no VM is named: give an id, a vmid or a name",
+                "no VM specified: expected an id, a vmid or a name",
             ));
         }
         if let Ok(uuid) = Uuid::try_parse(text) {
@@ -84,7 +84,7 @@ mod tests {
             assert!(bad.parse::<VmRef>().is_err(), "{bad}");
         }
         let nothing = "".parse::<VmRef>().unwrap_err().to_string();
-        assert!(nothing.contains("give an id, a vmid or a name"), "{nothing}");
+        assert!(nothing.contains("expected an id, a vmid or a name"), "{nothing}");
     }
 
     proptest! {

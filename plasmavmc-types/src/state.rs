@@ -88,7 +88,7 @@ impl fmt::Display for VmState {
 
 /// The text is not the name of a VM state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is no state of a VM")]
+#[error("{0:?} is not a VM state")]
 pub struct ParseVmStateError(String);
 
 impl FromStr for VmState {
@@ -156,7 +156,7 @@ impl FromStr for PauseCause {
 
     fn from_str(text: &str) -> Result<Self, Invalid> {
         let cause = PauseCause::ALL.into_iter().find(|cause| cause.as_str() == text);
-        cause.ok_or_else(|| Invalid::whole("pause cause", format!("is {text:?}, which nobody knows")))
+        cause.ok_or_else(|| Invalid::whole("pause cause", format!("{text:?} is unknown")))
     }
 }
 

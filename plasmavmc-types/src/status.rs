@@ -93,13 +93,13 @@ pub enum Exit {
 impl fmt::Display for Exit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Exit::GuestPoweredOff => f.write_str("ended when the guest powered itself off"),
-            Exit::Stopped => f.write_str("ended when the guest was stopped"),
-            Exit::Killed => f.write_str("was killed on order"),
-            Exit::OutOfMemory => f.write_str("was killed for want of memory"),
+            Exit::GuestPoweredOff => f.write_str("exited after the guest powered off"),
+            Exit::Stopped => f.write_str("exited after the guest was stopped"),
+            Exit::Killed => f.write_str("was killed on request"),
+            Exit::OutOfMemory => f.write_str("was killed (out of memory)"),
             Exit::Signal(signal) => write!(f, "was killed by signal {signal}"),
-            Exit::Code(code) => write!(f, "ended with code {code}"),
-            Exit::Unseen => f.write_str("is gone; nobody saw how it ended"),
+            Exit::Code(code) => write!(f, "exited with code {code}"),
+            Exit::Unseen => f.write_str("exited with unknown status"),
         }
     }
 }

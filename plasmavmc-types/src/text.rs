@@ -68,7 +68,8 @@ pub(crate) fn refuse_word(text: &str, max_bytes: usize) -> Option<String> {
         Some(format!("has {} bytes, at most {max_bytes} are allowed", text.len()))
     } else if let Some(bad) = text.chars().find(|c| !is_inner(*c)) {
         Some(format!(
-            "{text:?} has {bad:?}; letters, digits, dots, hyphens and underscores are allowed"
+            "{text:?} contains {bad:?}; only letters, digits, dots, hyphens and underscores are \
+             allowed"
         ))
     } else if !text.starts_with(|c: char| c.is_ascii_alphanumeric()) {
         Some(format!("{text:?} must start with a letter or a digit"))

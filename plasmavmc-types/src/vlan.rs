@@ -21,7 +21,7 @@ impl VlanId {
         let id = u16::try_from(number).ok().filter(|id| ALLOWED.contains(id));
         id.map(Self).ok_or_else(|| {
             let (first, last) = (ALLOWED.start(), ALLOWED.end());
-            Invalid::whole("VLAN", format!("is {number}, allowed is {first} to {last}"))
+            Invalid::whole("VLAN", format!("is {number}, expected {first} to {last}"))
         })
     }
 

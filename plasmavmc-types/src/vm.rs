@@ -195,7 +195,7 @@ impl VmRecord {
         let next = self.0.generation.next();
         let mut parts = self.0.clone();
         change(&mut parts);
-        parts.generation = next.ok_or_else(|| Invalid::whole("VM change", "there is no generation left"))?;
+        parts.generation = next.ok_or_else(|| Invalid::whole("VM change", "the generation counter is exhausted"))?;
         Self::from_parts(parts)
     }
 }

@@ -61,10 +61,10 @@ export const api = {
 export function explain(thrown: unknown): string {
   const error = ConnectError.from(thrown);
   if (error.code === Code.Unimplemented)
-    return 'This server is older than the page, and cannot do this. Reload the page.';
+    return 'This server is older than the page and does not support this request. Reload the page.';
   // These come from the browser, not from the server.
   if (error.cause instanceof TypeError || error.cause instanceof DOMException) {
-    return 'The server does not answer. If you changed something, it may or may not have happened.';
+    return 'The server did not respond. If you made a change, check whether it was applied.';
   }
   return sentence(error.rawMessage);
 }

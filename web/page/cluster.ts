@@ -115,7 +115,7 @@ async function follow(unwanted: AbortSignal) {
       }
     } catch (error) {
       noteRefusal(error);
-      if (!unwanted.aborted) lost.value = silence.signal.aborted ? 'It does not answer.' : explain(error);
+      if (!unwanted.aborted) lost.value = silence.signal.aborted ? 'The server did not respond.' : explain(error);
     }
     clearTimeout(timer);
     await pause(AGAIN_AFTER_MS);

@@ -73,15 +73,16 @@ export function hostState({ state, mode }: Host): [word: string, tone: Tone] {
   if (state === Host_State.NEW) return ['joining', 'busy'];
   if (mode === Host_Mode.MAINTENANCE) return ['maintenance', 'off'];
   if (mode === Host_Mode.SHUTTING_DOWN)
-    return state === Host_State.ALIVE ? ['shutting down', 'busy'] : ['switched off', 'off'];
-  if (state !== Host_State.ALIVE) return [state === Host_State.FENCED ? 'down' : 'silent', 'bad'];
-  return mode === Host_Mode.DRAINING ? ['draining', 'warn'] : ['alive', 'good'];
+    return state === Host_State.ALIVE ? ['shutting down', 'busy'] : ['powered off', 'off'];
+  if (state !== Host_State.ALIVE) return [state === Host_State.FENCED ? 'offline' : 'unreachable', 'bad'];
+  return mode === Host_Mode.DRAINING ? ['draining', 'warn'] : ['online', 'good'];
 }
 
 /** The state of the file systems in a snapshot or a backup. */
 export function consistency({ consistency }: { consistency: string }): [word: string, tone: Tone] {
-  if (consistency === 'crash') return ['not frozen', 'warn'];
-  return [consistency === 'off' ? 'VM was off' : consistency, 'good'];
+  if (consistency === 'crash') return ['crash-consistent', 'warn'];
+  if (consistency === 'frozen') return ['consistent', 'good'];
+  return [consistency === 'off' ? 'consistent (VM stopped)' : consistency, 'good'];
 }
 
 export function addresses(vm: Vm): string[] {

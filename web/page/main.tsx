@@ -73,7 +73,7 @@ function View() {
   const [name = '', id] = route.value;
   const Shown = name ? Object.hasOwn(VIEWS, name) && VIEWS[name as keyof typeof VIEWS] : Overview;
   if (!isLoaded.value) return <p class="muted">Loading…</p>;
-  return Shown ? <Shown key={name === 'vms' && id} /> : <Heading title="There is no such view" />;
+  return Shown ? <Shown key={name === 'vms' && id} /> : <Heading title="Page not found" />;
 }
 
 function Page() {
@@ -92,7 +92,7 @@ function Page() {
         <LostServer />
         {isOutdated.value && (
           <p class="banner warn" role="status">
-            <span>This server runs another version now.</span>
+            <span>The server version has changed.</span>
             <button onClick={() => location.reload()}>Reload</button>
           </p>
         )}
@@ -101,8 +101,8 @@ function Page() {
       </main>
       <OpenDialog />
       {needsLogin.value && (
-        <Dialog title="Your login has ended" isForced>
-          <p>Log in again to go on. What you have typed stays.</p>
+        <Dialog title="You have been logged out" isForced>
+          <p>Log in again to continue. Your unsaved input is kept.</p>
           <Login />
         </Dialog>
       )}

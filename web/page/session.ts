@@ -84,7 +84,7 @@ export async function begin() {
     // Otherwise anybody could send a link that makes the user work under the sender's name.
     if (!(await patiently(identify))) {
       if (code && !link.has('then'))
-        notify(`You are logged in as ${me.value?.name} already. To use the link, log out and open it again.`);
+        notify(`You are already logged in as ${me.value?.name}. To use the link, log out and open it again.`);
       return;
     }
     localStorage.clear();

@@ -13,8 +13,8 @@ export interface Verdict {
 export function verdict(status: ClusterStatus, hosts: Host[], vms: Vm[]): Verdict {
   if (!status.hasQuorum) {
     return {
-      text: 'This server reaches no majority of the cluster.',
-      advice: 'Nothing can be changed, and what you see may be out of date. Check the other hosts and the network.',
+      text: 'No quorum: this host cannot reach a majority of the cluster.',
+      advice: 'Changes are blocked and this page may be out of date. Check the other hosts and the network.',
       tone: 'bad',
     };
   }
@@ -26,42 +26,42 @@ export function verdict(status: ClusterStatus, hosts: Host[], vms: Vm[]): Verdic
   const [obstacle, advice] = againstFailover(status, dead);
   const isBad = dead.length > 0 || missing.some((vm) => vmState(vm)[1] === 'bad');
   return {
-    text: `${running(vms, wanted, missing)} Any one host may die: ${obstacle ? `no, ${obstacle}` : 'yes'}.`,
+    text: `${running(vms, wanted, missing)} ${obstacle || 'The cluster tolerates a host failure'}.`,
     advice,
     tone: isBad ? 'bad' : obstacle || missing.length ? 'warn' : 'good',
   };
 }
 
 function running(all: Vm[], wanted: Vm[], missing: Vm[]): string {
-  const off = all.length > wanted.length ? `, ${all.length - wanted.length} switched off` : '';
+  const off = all.length > wanted.length ? `, ${all.length - wanted.length} stopped` : '';
   const [first] = missing;
   if (!all.length) return 'No VMs yet.';
-  if (!wanted.length) return 'All VMs are switched off.';
-  if (!first) return wanted.length === 1 ? `1 VM runs${off}.` : `${off ? '' : 'All '}${wanted.length} VMs run${off}.`;
+  if (!wanted.length) return 'All VMs are stopped.';
+  if (!first) return wanted.length === 1 ? `1 VM running${off}.` : `${off ? '' : 'All '}${wanted.length} VMs running${off}.`;
   const which =
-    missing.length === 1 ? `${first.name} is ${vmState(first)[0]}` : `${some(missing.map(({ name }) => name))} do not`;
-  return `${wanted.length - missing.length} of ${count(wanted.length, 'VM')} ${wanted.length > 1 ? 'run' : 'runs'}: ${which}.`;
+    missing.length === 1 ? `${first.name} is ${vmState(first)[0]}` : `${some(missing.map(({ name }) => name))} are not`;
+  return `${wanted.length - missing.length} of ${count(wanted.length, 'VM')} running: ${which}.`;
 }
 
 /** Why the loss of a host would leave VMs off, and the remedy. Empty: it would not. */
 function againstFailover(status: ClusterStatus, dead: string[]): [obstacle: string, advice: string] {
   const { verdict, hosts = [], vms = [] } = status.tolerance ?? {};
-  const silent = (names: string[]) => `${some(names)} ${names.length > 1 ? 'do' : 'does'} not answer`;
+  const silent = (names: string[]) => `${some(names)} ${names.length > 1 ? 'are' : 'is'} unreachable`;
   switch (verdict) {
     case Tolerance.TOLERANT:
-      return ['', dead.length ? `But ${silent(dead)}.` : ''];
+      return ['', dead.length ? `However, ${silent(dead)}.` : ''];
     case Tolerance.TOO_FEW_VOTERS:
-      return ['that takes three', 'Add hosts until there are three. The third may be a witness, which runs no VMs.'];
+      return ['Failover requires 3 hosts', 'Add hosts until there are 3. The third can be a witness, which runs no VMs.'];
     case Tolerance.VOTERS_OFFLINE:
-      return [silent(hosts), `Bring ${some(hosts)} back. If one more host failed, the rest would have no majority.`];
+      return [`Quorum at risk: ${silent(hosts)}`, `Bring ${some(hosts)} back online. If another host fails, the cluster loses quorum.`];
     case Tolerance.UNPROTECTED_VMS:
       return [
-        `${some(vms)} would wait`,
-        `${vms[0]}: ${status.unprotected[0]?.reason}. A VM with a replica in sync or with shared disks starts elsewhere.`,
+        `${count(vms.length, 'VM')} ${vms.length === 1 ? 'is' : 'are'} not protected against a host failure: ${some(vms)}`,
+        `${vms[0]}: ${status.unprotected[0]?.reason}. Failover requires an in-sync replica or shared storage.`,
       ];
     case Tolerance.NO_CAPACITY:
-      return [`without ${some(hosts)}, ${some(vms)} would fit nowhere`, 'Stop or shrink some VMs, or add a host.'];
+      return [`Not enough capacity to restart ${some(vms)} if ${some(hosts)} fails`, 'Stop or shrink some VMs, or add a host.'];
     default:
-      return ['this server does not say', 'Reload the page.'];
+      return ['Failover status is unknown', 'Reload the page.'];
   }
 }

@@ -86,13 +86,13 @@ async function logsIn(guest, name, password) {
   await guest.goto(origins[1]);
   await guest.fills({ Name: name, Password: password });
   await guest.presses('Log in');
-  await guest.sees('Any one host may die');
+  await guest.sees(/a host failure|Quorum at risk|Not enough capacity|Failover (requires|status)/);
 }
 
 step('a link logs in once, and plain HTTP leads to HTTPS', async () => {
   const link = await cli('login --web');
   const answer = await page.goto(link.replace('https', 'http'));
-  await page.sees('No VMs yet. Any one host may die: yes.');
+  await page.sees('No VMs yet. The cluster tolerates a host failure.');
   assert.equal(page.url(), `${origins[0]}/#/`);
   assert.match(answer.headers()['content-security-policy'], /^default-src 'none'; script-src 'self';/);
   const [cookie] = await page.context().cookies();
@@ -104,7 +104,7 @@ step('a link logs in once, and plain HTTP leads to HTTPS', async () => {
 
   const stranger = await visitor();
   await stranger.goto(link);
-  await stranger.sees('This link was used already');
+  await stranger.sees('This link has expired or was already used');
   await audit(stranger);
   // Neither half of a login is enough.
   await stranger.evaluate((key) => localStorage.setItem('key', key), await page.evaluate('localStorage.key'));
@@ -118,13 +118,13 @@ step('a link logs in once, and plain HTTP leads to HTTPS', async () => {
 
 step('a form with three mistakes keeps what was typed, and its command and file make the same VM', async () => {
   await page.follows('New VM');
-  await page.fills({ Name: 'My DB', CPUs: 'two', Memory: '64', Disk: '64M', 'SSH keys': KEY });
+  await page.fills({ Name: 'My DB', vCPUs: 'two', Memory: '64', Disk: '64M', 'SSH keys': KEY });
   await page.presses('Create and start');
-  await page.sees('Type a size with its unit');
+  await page.sees('Enter a size with a unit');
   assert.equal(await page.locator('[aria-invalid=true]').count(), 3);
   await audit(page);
   // Only the server knows this one.
-  await page.fills({ Name: 'db', CPUs: '1', Memory: '1M' });
+  await page.fills({ Name: 'db', vCPUs: '1', Memory: '1M' });
   await page.getByLabel('Image').selectOption('debian-12');
   await page.presses('Create and start');
   await page.locator('.field', { hasText: 'Memory' }).getByText(/16/).waitFor();
@@ -150,22 +150,22 @@ step('a form with three mistakes keeps what was typed, and its command and file 
 step('an edit says what happens now, and what at the next start', async () => {
   await page.follows('Edit');
   await page.fills({ 'Disk root': '32M' });
-  await page.sees('disks only grow');
+  await page.sees('disks cannot shrink');
   await page.fills({ 'Disk root': '64M', Memory: '96M', Labels: 'env=prod', Notes: 'Orders of the <b>shop</b>.' });
-  await page.sees('At the next start: the memory.');
-  await page.sees('At once: the labels and the notes.');
+  await page.sees('Restart to apply: memory.');
+  await page.sees('Applies immediately: labels and notes.');
   await audit(page);
   await page.presses('Save');
   await page.sees('Saved.');
   await page.follows('Summary');
   await page.sees('Orders of the <b>shop</b>.');
   // This guest has no system, and so no agent.
-  await page.sees('As its host sees it');
+  await page.sees('Measured by the host');
   await page
     .locator('.chart', { hasText: 'Memory' })
     .getByText(/[1-9]\d* % used/)
     .waitFor();
-  await page.follows('Why here');
+  await page.follows('Placement');
   await page.sees(/placed on h\d/i);
   await audit(page);
   await page.follows('Events');
@@ -221,14 +221,14 @@ step('a VM has charts, migrates and reboots', async () => {
   await page.presses('Month');
   await page.presses('Hour');
   await page.presses('Migrate…');
-  await page.getByLabel('To', { exact: true }).selectOption('h3');
+  await page.getByLabel('Destination host', { exact: true }).selectOption('h3');
   await audit(page);
   await page.presses('Migrate');
   await page.sees('running on h3');
   await cli('vm start web --wait=agent');
   await page.presses('Reboot');
-  await page.getByRole('list', { name: 'Under way' }).getByText('reboot').first().waitFor();
-  await page.getByRole('list', { name: 'Under way' }).waitFor({ state: 'detached' });
+  await page.getByRole('list', { name: 'Active and failed operations' }).getByText('reboot').first().waitFor();
+  await page.getByRole('list', { name: 'Active and failed operations' }).waitFor({ state: 'detached' });
 });
 
 step('several VMs at a time, a refusal, and a VM that is gone', async () => {
@@ -236,7 +236,7 @@ step('several VMs at a time, a refusal, and a VM that is gone', async () => {
   await page.getByLabel('Filter VMs').fill('by-');
   await page.getByLabel('Select all').check();
   await page.presses('Start');
-  await page.sees('All 4 VMs run. Any one host may die: yes.');
+  await page.sees('All 4 VMs running. The cluster tolerates a host failure.');
   await page.getByLabel('Filter VMs').fill('');
   await page.row('db').getByText('% of').first().waitFor();
   await audit(page);
@@ -248,24 +248,24 @@ step('several VMs at a time, a refusal, and a VM that is gone', async () => {
   await page
     .getByRole('listitem')
     .filter({ hasText: 'by-file' })
-    .getByText('The guest agent does not answer')
+    .getByText('The guest agent did not respond')
     .waitFor();
   await page.presses('Power off…');
   await page.presses('Power off');
-  await page.sees('2 VMs run, 2 switched off.');
+  await page.sees('2 VMs running, 2 stopped.');
   await page.follows('by-file');
   await page.presses('Delete…');
   await page.presses('Delete');
-  await page.sees('There is no such VM');
+  await page.sees('VM not found');
   await cli('vm delete by-command --yes');
   await page.reload();
 });
 
 step('an ISO is known by its address, and a VM from one needs no agent to shut down', async () => {
   await page.follows('Images');
-  await page.presses('Download from an address');
-  await page.fills({ Address: 'https://nas.lan/installer.iso' });
-  await page.locator('option:checked', { hasText: 'by the address: iso' }).waitFor({ state: 'attached' });
+  await page.presses('Download from URL');
+  await page.fills({ URL: 'https://nas.lan/installer.iso' });
+  await page.locator('option:checked', { hasText: 'from file extension: iso' }).waitFor({ state: 'attached' });
   await page.presses('Cancel');
 
   const disc = Buffer.alloc(1 << 20);
@@ -274,7 +274,7 @@ step('an ISO is known by its address, and a VM from one needs no agent to shut d
   await cli(`image import ${lab.directory}/installer.iso --name installer`);
   await page.goto(`${origins[0]}/#/new`);
   await page.getByLabel('Image').selectOption('installer');
-  await page.fills({ Name: 'from-iso', CPUs: '1', Memory: '64M', Disk: '16M' });
+  await page.fills({ Name: 'from-iso', vCPUs: '1', Memory: '64M', Disk: '16M' });
   await page.presses('Create and start');
   await page.getByRole('heading', { name: 'from-iso' }).waitFor();
   assert.match((await json('vm get from-iso')).spec.agent, /optional/i);
@@ -295,7 +295,7 @@ step('images and networks are added and deleted', async () => {
   await page.presses('Create');
   await page.locator('[aria-invalid=true]').fill('10.91.0.0/24');
   await page.presses('Create');
-  await page.row('backend').getByText('private, 10.91.0.0/24').waitFor();
+  await page.row('backend').getByText('Private (NAT), 10.91.0.0/24').waitFor();
   await audit(page);
   await page.presses('Delete private');
   await page.presses('Delete');
@@ -316,13 +316,13 @@ step('a snapshot is taken, reverted to and deleted, and a backup is made', async
   for (const name of ['one', 'two']) {
     await page.presses('Take a snapshot…');
     await page.fills({ Name: name, Description: 'before the upgrade' });
-    await page.presses('Take');
+    await page.presses('Take snapshot');
     await page.row(name).getByText('before the upgrade').waitFor();
     await page.locator('dialog, .activity').first().waitFor({ state: 'detached' });
   }
   await audit(page);
   await page.presses('Revert to one');
-  await page.sees('and so are all later snapshots: two.');
+  await page.sees('and all later snapshots: two.');
   await page.presses('Revert');
   await page.row('two').waitFor({ state: 'detached' });
   await page.locator('dialog, .activity').first().waitFor({ state: 'detached' });
@@ -332,20 +332,20 @@ step('a snapshot is taken, reverted to and deleted, and a backup is made', async
   await page.locator('dialog, .activity').first().waitFor({ state: 'detached' });
   await page.presses('Delete undo');
   await page.presses('Delete');
-  await page.sees('It has no snapshot.');
+  await page.sees('No snapshots.');
 
   await page.follows('Backups');
   await page.sees('plasmavmc backup target add');
   await cli(`backup target add nas ${lab.directory}/nas`);
   await page.presses('Back up now');
-  await page.row('by hand').getByText('VM was off').waitFor();
+  await page.row('manual').getByText('consistent (VM stopped)').waitFor();
   await audit(page);
   await page.getByRole('button', { name: /^Restore [0-9a-f]{8}$/ }).click();
-  await page.sees('and its snapshots are replaced');
+  await page.sees('and all snapshots of the VM');
   await page.presses('Restore');
   await until('the restore', async () => /restore.*files.*done/.test(await cli('op list --all')));
   await page.follows('Overview');
-  await page.sees(/Backups: 1 of 3 VMs with disks, at most .* old; none is known to boot/);
+  await page.sees(/Backups: 1 of 3 VMs with disks, at most .* old; none restore-tested/);
   await page.sees('confirm the key of the backup target');
   await cli('vm delete files --yes');
   await cli('backup target remove nas --yes');
@@ -354,8 +354,8 @@ step('a snapshot is taken, reverted to and deleted, and a backup is made', async
 step('a viewer only looks, and a limited user sees only its own VMs', async () => {
   await page.follows('Users');
   await page.presses('New user');
-  await page.fills({ Name: 'vera', Password: 'correct horse', 'Only VMs with the label': 'env=prod' });
-  await page.getByLabel('Role').selectOption({ label: 'viewer: only looks' });
+  await page.fills({ Name: 'vera', Password: 'correct horse', 'Restrict to VMs with label': 'env=prod' });
+  await page.getByLabel('Role').selectOption({ label: 'viewer: read-only access' });
   await page.presses('Add');
   await page.sees('plasmavmc login vera.');
   await page.presses('Close');
@@ -365,24 +365,24 @@ step('a viewer only looks, and a limited user sees only its own VMs', async () =
   await vera.goto(origins[1]);
   await vera.fills({ Name: 'vera', Password: 'wrong horse' });
   await vera.presses('Log in');
-  await vera.sees('The name or the password is wrong.');
+  await vera.sees('Incorrect user name or password.');
   await logsIn(vera, 'vera', 'correct horse');
   assert.deepEqual(await vera.getByRole('rowheader').allInnerTexts(), ['db']);
   assert.equal(await vera.getByText('New VM').count(), 0);
   for (const path of ['users', 'vms/db/serial']) {
     await vera.goto(`${origins[1]}/#/${path}`);
-    await vera.sees(/vera may not do this: it needs the role/i);
+    await vera.sees(/permission denied: the role \w+ is required, but vera has/i);
   }
   await vera.goto((await cli('login --web')).replace(origins[0], origins[1]));
-  await vera.sees('You are logged in as vera already.');
+  await vera.sees('You are already logged in as vera.');
   const spare = await vera.evaluate('localStorage.spare');
   await vera.presses('Log out');
   await vera.sees('Password');
   await vera.goto(`${origins[2]}/#login=${spare}`);
-  await vera.sees('This link was used already, or has expired');
+  await vera.sees('This link has expired or was already used');
   await vera.close();
   await page.follows('Log');
-  await page.follows('Who did what');
+  await page.follows('Audit log');
   await page.sees(/vera.*Console/);
   await audit(page);
 });
@@ -395,7 +395,7 @@ step('a login that ends loses nothing that was typed', async () => {
   await otto.follows('New VM');
   await otto.fills({ Name: 'half-done' });
   await cli('user password otto', { input: 'second password\n' });
-  await otto.sees('Your login has ended');
+  await otto.sees('You have been logged out');
   await otto.fills({ Name: 'otto', Password: 'second password' });
   await otto.presses('Log in');
   await otto.locator('dialog').waitFor({ state: 'detached' });
@@ -403,9 +403,9 @@ step('a login that ends loses nothing that was typed', async () => {
 
   await otto.follows('Settings');
   await otto.presses('Set your password…');
-  await otto.fills({ 'Present password': 'first password', 'New password': 'third password' });
+  await otto.fills({ 'Current password': 'first password', 'New password': 'third password' });
   await otto.presses('Set');
-  await otto.sees('This is wrong.');
+  await otto.sees('This value is incorrect.');
   await otto.presses('Cancel');
   // The answer of a server that does not know a call.
   await otto.route('**/ListNetworks', (route) => route.continue({ url: `${route.request().url()}OfTomorrow` }));
@@ -449,34 +449,34 @@ step('settings are saved, and a test alert arrives by webhook and by mail', asyn
 step('a host is drained, and dies under the page, which goes on elsewhere and shows the VM move', async () => {
   await page.follows('Hosts');
   await page.follows('h3');
-  await page.row('web').getByText('starts again within seconds').waitFor();
+  await page.row('web').getByText('restarts within seconds').waitFor();
   await audit(page);
   await page.presses('Drain…');
   await page.presses('Drain');
-  await page.sees('No VM would notice.');
+  await page.sees('No VMs would be affected.');
   await page.presses('Activate');
-  await page.sees('alive');
+  await page.sees('online');
   if ((await json('vm get web')).host !== 'h1') await cli('vm migrate web h1');
   await page.follows('Overview');
-  await page.sees('All 2 VMs run. Any one host may die: yes.');
+  await page.sees('All 2 VMs running. The cluster tolerates a host failure.');
 
   const typist = await page.context().newPage();
   await typist.goto(`${origins[0]}/#/new`);
   await typist.getByLabel('Name').fill('half-done');
 
   await ask('power-cut', 0);
-  await page.sees('h1 does not answer.');
+  await page.sees('h1 is not responding.');
   await page.waitForURL((url) => origins.slice(1).includes(url.origin));
-  await page.sees('All 2 VMs run. Any one host may die: no, h1 does not answer.');
+  await page.sees('All 2 VMs running. Quorum at risk: h1 is unreachable.');
   await page
     .row('web')
     .getByText(/^h[23]$/)
     .waitFor();
   await audit(page, 'host-lost', 'dark');
-  await typist.getByText('The page stays here').waitFor();
+  await typist.getByText('Automatic redirect is paused').waitFor();
   assert.equal(await typist.getByLabel('Name').inputValue(), 'half-done');
   await typist.close();
-  const told = (kind) => hook.posts.filter((post) => post[kind].includes('host h1 is dead or cut off')).length;
+  const told = (kind) => hook.posts.filter((post) => post[kind].includes('host h1 is offline')).length;
   await until('the alert', () => told('begun'));
   await ask('power-on', 0);
   await until('the end of the alert', () => told('over'));
@@ -490,7 +490,7 @@ step('a new host appears when its command is pasted', async () => {
   await page.sees('h4 has joined.');
   await audit(page);
   await page.presses('Close');
-  await page.row('h4').getByText('alive').waitFor();
+  await page.row('h4').getByText('online').waitFor();
   await audit(page);
 });
 
@@ -503,7 +503,7 @@ step('a guest with the agent has more charts', async () => {
   await cli('guest exec web -- sh -c', { more: ['LD_LIBRARY_PATH=/ setsid /agent >/dev/null 2>&1 &'] });
   await page.follows('Overview');
   await page.follows('web');
-  await page.sees('As the guest reports it.');
+  await page.sees('Reported by the guest.');
   await page.waitForFunction(
     () => [...document.querySelectorAll('.chart path.line0')].filter((it) => it.getAttribute('d')).length === 5,
   );
@@ -531,7 +531,7 @@ step('without a majority, the page says so and shows what its server knows', asy
   for (const host of others) await ask('power-cut', host);
   await page.goto('about:blank');
   await page.goto(origins.find((_, host) => !others.includes(host)));
-  await page.sees('This server reaches no majority of the cluster.');
+  await page.sees('No quorum: this host cannot reach a majority of the cluster.');
   await page.row('web').waitFor();
   await audit(page);
 });

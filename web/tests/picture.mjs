@@ -27,7 +27,7 @@ await page
   .getByText(/% of \d+ GiB/)
   .nth(count - 1)
   .waitFor();
-const verdict = page.getByText(`All ${count} VMs run. Any one host may die: yes.`);
+const verdict = page.getByText(`All ${count} VMs running. The cluster tolerates a host failure.`);
 await verdict.waitFor();
 const height = await page.evaluate(() => document.querySelector('main').getBoundingClientRect().bottom);
 const directory = process.env.PLASMAVMC_SCREENSHOTS ? '../docs/images' : lab.directory;

@@ -126,10 +126,10 @@ impl Client {
                 let error = match kind {
                     CallKind::Read => KvError::Timeout {
                         waited_ms,
-                        reason: format!("{address} is silent"),
+                        reason: format!("{address} did not respond"),
                     },
                     CallKind::Write => KvError::OutcomeUnknown {
-                        reason: format!("{address} did not answer within {waited_ms} ms"),
+                        reason: format!("{address} did not respond within {waited_ms} ms"),
                     },
                 };
                 Err(Failure { error, status: None })

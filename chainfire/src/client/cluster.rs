@@ -95,7 +95,7 @@ impl Client {
                 Ok(Err(status)) => Err(error_from_status(&status, CallKind::Read).into()),
                 Err(_) => Err(ClusterError::Call(KvError::Timeout {
                     waited_ms: timeout.as_millis() as u64,
-                    reason: format!("{} is silent", chosen.address),
+                    reason: format!("{} did not respond", chosen.address),
                 })),
             };
             (chosen.address.to_owned(), answer)
@@ -165,7 +165,7 @@ impl Client {
                 Ok(Err(status)) => Err(error_from_status(&status, CallKind::Read)),
                 Err(_) => Err(KvError::Timeout {
                     waited_ms: timeout.as_millis() as u64,
-                    reason: "the backup stopped coming".to_owned(),
+                    reason: "the backup stream stalled".to_owned(),
                 }),
             }
         });

@@ -137,7 +137,7 @@ impl Kv for Client {
             .await?;
         // The transaction was carried out, but this version cannot read the response.
         TxnAnswer::try_from(response).map_err(|error| KvError::OutcomeUnknown {
-            reason: format!("the answer is not understood: {error}"),
+            reason: format!("invalid response: {error}"),
         })
     }
 

@@ -59,7 +59,8 @@ impl Client {
                 async move {
                     let mut responses = kv_client(channel).watch(request).await?.into_inner();
                     let first = responses.message().await?;
-                    let first = first.ok_or_else(|| tonic::Status::unavailable("the watch ended at once"))?;
+                    let first = first
+                        .ok_or_else(|| tonic::Status::unavailable("the watch closed before its first response"))?;
                     Ok(tonic::Response::new((first, responses)))
                 }
             })
@@ -107,7 +108,7 @@ impl ResumingWatch {
                     return response.try_into();
                 }
                 Ok(None) => KvError::Unavailable {
-                    reason: "the watch was ended".to_owned(),
+                    reason: "the watch was closed".to_owned(),
                 },
                 Err(status) => error_from_status(&status, CallKind::Read),
             };
@@ -130,7 +131,7 @@ impl ResumingWatch {
         if !error.is_retryable() || self.fruitless > FRUITLESS_RESUMES {
             return Err(error);
         }
-        tracing::debug!(%error, next = self.next, "a watch was cut off and resumes");
+        tracing::debug!(%error, next = self.next, "watch interrupted; resuming");
         Ok(())
     }
 

@@ -5,19 +5,20 @@ use super::Revision;
 /// Why a call failed. Except for [`KvError::OutcomeUnknown`], nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KvError {
-    #[error("a key must have at least one byte")]
+    #[error("the key must not be empty")]
     EmptyKey,
-    #[error("the key has {bytes} bytes; at most {limit} are allowed")]
+    #[error("the key is too long: {bytes} bytes (limit: {limit})")]
     KeyTooLong { bytes: usize, limit: usize },
     #[error(
-        "the value of {bytes} bytes is too large; at most {limit} are allowed: keep big data outside and store where it is"
+        "the value is too large: {bytes} bytes (limit: {limit}); keep large data elsewhere and \
+         store a reference"
     )]
     ValueTooLarge { bytes: usize, limit: usize },
-    #[error("the transaction has {ops} operations and compares; at most {limit} are allowed: split it")]
+    #[error("the transaction has {ops} operations and comparisons (limit: {limit}); split it")]
     TxnTooManyOps { ops: usize, limit: usize },
-    #[error("the transaction has {bytes} bytes; at most {limit} are allowed: split it")]
+    #[error("the transaction is too large: {bytes} bytes (limit: {limit}); split it")]
     TxnTooLarge { bytes: usize, limit: usize },
-    #[error("a page of {asked} keys is too large; at most {limit} are allowed: ask for pages")]
+    #[error("a page of {asked} keys is too large (limit: {limit}); request smaller pages")]
     PageTooLarge { asked: usize, limit: usize },
     #[error("the continuation key is not under the prefix")]
     AfterOutsidePrefix,
@@ -28,22 +29,26 @@ pub enum KvError {
     #[error("revision {asked} does not exist yet; the store is at {current}")]
     FutureRevision { asked: Revision, current: Revision },
     #[error(
-        "the watch fell behind: it needs revision {needed}, history begins after {compacted}; list again and watch from there"
+        "the watch fell behind: it needs revision {needed}, history begins after {compacted}; \
+         list again and restart the watch"
     )]
     SlowWatcher { needed: Revision, compacted: Revision },
     #[error("too many {what}: the limit is {limit}; try another member or raise the limit")]
     TooMany { what: &'static str, limit: usize },
-    #[error("the queue of writes is full ({limit} waiting); slow down and try again")]
+    #[error("the write queue is full ({limit} pending); try again later")]
     Overloaded { limit: usize },
     #[error("no quorum: {reason}")]
     NoLeader { reason: String },
-    #[error("not answered within {waited_ms} ms: {reason}; nothing was changed")]
+    #[error("timed out after {waited_ms} ms: {reason}; nothing was changed")]
     Timeout { waited_ms: u64, reason: String },
-    #[error("the outcome is unknown: {reason}; read before you try again")]
+    #[error("the outcome is unknown: {reason}; check the current state before retrying")]
     OutcomeUnknown { reason: String },
-    #[error("the disk of this member is full: {reason}; make room, service resumes by itself")]
+    #[error(
+        "the disk of this member is full: {reason}; free up space and service resumes \
+         automatically"
+    )]
     DiskFull { reason: String },
-    #[error("this member does not serve: {reason}")]
+    #[error("this member is unavailable: {reason}")]
     Unavailable { reason: String },
     #[error("the request is malformed: {reason}")]
     Malformed { reason: String },

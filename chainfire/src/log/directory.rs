@@ -70,7 +70,7 @@ impl LogDirectory {
                     .map_err(|error| OpenError::from_io(&self.path, error));
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Err(corrupt("it has chunks but no FORMAT".to_owned()));
+                return Err(corrupt("log chunks exist but the FORMAT file is missing".to_owned()));
             }
             Err(error) => return Err(OpenError::from_io(&self.path, error)),
         };
@@ -85,7 +85,7 @@ impl LogDirectory {
                 found,
                 supported: FORMAT_VERSION,
             }),
-            _ => Err(corrupt("its FORMAT cannot be read".to_owned())),
+            _ => Err(corrupt("invalid FORMAT file".to_owned())),
         }
     }
 

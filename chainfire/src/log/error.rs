@@ -14,15 +14,15 @@ pub enum OpenError {
         found: u32,
         supported: u32,
     },
-    #[error("{} is damaged: {detail}; this member must be seeded anew under another id", directory.display())]
+    #[error("{} is damaged: {detail}; this member must be reseeded with a new ID", directory.display())]
     Corrupt { directory: PathBuf, detail: String },
     #[error(
-        "{} is not what it was: {evidence}; this member must not vote with it and must be seeded anew under \
-         another id",
+        "{} was rolled back: {evidence}; this member must not vote and must be reseeded with a \
+         new ID",
         directory.display()
     )]
     RolledBack { directory: PathBuf, evidence: Rollback },
-    #[error("no room for the log in {}: {source}", directory.display())]
+    #[error("no space left for the log in {}: {source}", directory.display())]
     DiskFull {
         directory: PathBuf,
         #[source]
@@ -39,7 +39,7 @@ pub enum OpenError {
 /// The evidence that a log is older than it was, or may be.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Rollback {
-    #[error("{what} is {found}, but {durable} was durable here")]
+    #[error("{what} is {found}, but {durable} had been synced to disk")]
     Regressed {
         what: &'static str,
         found: String,
@@ -47,7 +47,7 @@ pub enum Rollback {
     },
     #[error("the log has entries or a vote, but its watermark is missing")]
     WatermarkMissing,
-    #[error("its watermark cannot be read, so nobody knows how far it was durable")]
+    #[error("the watermark is unreadable, so the last durable position is unknown")]
     WatermarkUnreadable,
 }
 

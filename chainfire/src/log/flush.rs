@@ -72,7 +72,7 @@ impl raft_log::Callback for FlushGroup {
 impl Drop for FlushGroup {
     fn drop(&mut self) {
         if !self.ended {
-            self.end(Err(io::Error::other("the log ended before it was synced")));
+            self.end(Err(io::Error::other("the log was closed before it was synced")));
         }
     }
 }

@@ -89,7 +89,7 @@ fn rolled_back(directory: &Path, evidence: Rollback) -> OpenError {
 fn config(chunks: &Path, chunk_bytes: usize) -> io::Result<raft_log::Config> {
     let chunks = chunks
         .to_str()
-        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the path of a log must be UTF-8"))?;
+        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the log path must be valid UTF-8"))?;
     let mut config = raft_log::Config::new(chunks);
     config.wal.chunk_max_size = Some(chunk_bytes);
     config.wal.read_buffer_size = Some(READ_BUFFER_BYTES);

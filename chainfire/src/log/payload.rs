@@ -183,7 +183,7 @@ impl From<&EntryPayload<TypeConfig>> for StoredPayload {
 
 impl Encode for StoredPayload {
     fn encode<W: Write>(&self, mut to: W) -> io::Result<usize> {
-        let length = u32::try_from(self.body.len()).map_err(|_| damaged("length of an entry"))?;
+        let length = u32::try_from(self.body.len()).map_err(|_| damaged("entry length"))?;
         let header = Self::header(self.kind as u8, length);
         to.write_all(&header)?;
         to.write_all(&self.body)?;
@@ -196,7 +196,7 @@ impl Decode for StoredPayload {
         let header: [u8; 9] = read_bytes(&mut from)?;
         let length = u32::from_be_bytes([header[1], header[2], header[3], header[4]]);
         if header != Self::header(header[0], length) || length as usize > MAX_ENTRY_BYTES {
-            return Err(damaged("length of an entry"));
+            return Err(damaged("entry length"));
         }
         let mut body = vec![0; length as usize];
         from.read_exact(&mut body)?;
@@ -204,7 +204,7 @@ impl Decode for StoredPayload {
             1 => Kind::Blank,
             2 => Kind::Commands,
             3 => decode_membership(&body).map(|_| Kind::Membership)?,
-            _ => return Err(damaged("kind of an entry")),
+            _ => return Err(damaged("entry type")),
         };
         Ok(Self {
             kind,

@@ -125,8 +125,8 @@ impl LogStore {
                 let reason = LogFailure {
                     kind: FailureKind::TooLarge,
                     detail: format!(
-                        "entry {} has {bytes} bytes, with those before it {total_bytes}; at most {MAX_ENTRY_BYTES} \
-                         and {MAX_APPEND_BYTES} are allowed",
+                        "entry {} is too large: {bytes} bytes (limit: {MAX_ENTRY_BYTES}), batch \
+                         total {total_bytes} bytes (limit: {MAX_APPEND_BYTES})",
                         entry.log_id
                     ),
                 };
@@ -184,7 +184,11 @@ impl LogStore {
             Some(kept) if purged.is_some_and(|purged| purged.index == kept) => purged,
             Some(kept) => match self.writer().read(kept, index, 0)?.first() {
                 Some(entry) => Some(entry.log_id),
-                None => return Err(io::Error::other(format!("entry {kept}, to be the last, is not here"))),
+                None => {
+                    return Err(io::Error::other(format!(
+                        "cannot truncate the log after entry {kept}: entry not found"
+                    )));
+                }
             },
         };
         // A flush in progress would raise the watermark again, so it must end first.

@@ -47,15 +47,15 @@ impl Mark {
     pub fn regression(&self, log: &Mark) -> Option<Rollback> {
         let regression = |what, found: String, durable: String| Some(Rollback::Regressed { what, found, durable });
         if log.last < self.last {
-            return regression("its last entry", shown(&log.last), shown(&self.last));
+            return regression("the last entry", shown(&log.last), shown(&self.last));
         }
         if log.purged < self.purged {
-            return regression("its last purged entry", shown(&log.purged), shown(&self.purged));
+            return regression("the last purged entry", shown(&log.purged), shown(&self.purged));
         }
         // Votes have only a partial order: a vote that is not known to be at least as new counts as older.
         let is_as_new = log.vote >= self.vote;
         if !is_as_new {
-            return regression("its vote", shown(&log.vote), shown(&self.vote));
+            return regression("the vote", shown(&log.vote), shown(&self.vote));
         }
         None
     }
@@ -367,24 +367,24 @@ mod tests {
         none(durable);
         none(mark(3, 8));
         none(mark(4, 5));
-        older(mark(3, 6), "its last entry");
-        older(mark(2, 70), "its last entry");
-        older(Mark { last: None, ..durable }, "its last entry");
+        older(mark(3, 6), "the last entry");
+        older(mark(2, 70), "the last entry");
+        older(Mark { last: None, ..durable }, "the last entry");
         older(
             Mark {
                 purged: None,
                 ..durable
             },
-            "its last purged entry",
+            "the last purged entry",
         );
-        older(Mark { vote: None, ..durable }, "its vote");
+        older(Mark { vote: None, ..durable }, "the vote");
         let uncommitted = Some(Vote::new(3, 9));
         older(
             Mark {
                 vote: uncommitted,
                 ..durable
             },
-            "its vote",
+            "the vote",
         );
     }
 }

@@ -180,7 +180,7 @@ impl Writer {
         // This does not block: the thread is gone and has already stored its error.
         if let Ok(Err(error)) = self.ask(|raft_log| raft_log.wait_worker_idle()) {
             let reason = LogFailure::from_io(&error);
-            tracing::error!(kind = ?reason.kind, detail = %reason.detail, "why the log stopped");
+            tracing::error!(kind = ?reason.kind, detail = %reason.detail, "cause of the log failure");
             *self.failure.lock() = Some(Failure {
                 reason,
                 is_hearsay: false,
@@ -198,7 +198,7 @@ impl Writer {
         // Drop it outside the lock, because the ending thread may still need the lock.
         drop(running);
         if let Err(error) = self.watermark.lock().sync() {
-            tracing::warn!(%error, "the watermark was not synced at the end");
+            tracing::warn!(%error, "failed to sync the watermark on close");
         }
     }
 

@@ -24,14 +24,17 @@ const KEPT_QUARANTINES: usize = 2;
 pub enum DirectoryError {
     #[error("{path}: {source}")]
     Io { path: PathBuf, source: io::Error },
-    #[error("{path} is in use by another server: stop it, or give this one a directory of its own")]
+    #[error("{path} is in use by another server: stop that server or use a different directory")]
     Locked { path: PathBuf },
     #[error(
         "{path} was written by another version (format {found}, this version reads {FORMAT}): start that version, nothing \
          was changed"
     )]
     OtherFormat { path: PathBuf, found: u32 },
-    #[error("{path} is not readable as a version number: this is not a data directory of ChainFire, or it is damaged")]
+    #[error(
+        "{path} does not contain a valid format version: the directory is damaged or is not a \
+         ChainFire data directory"
+    )]
     Format { path: PathBuf },
 }
 
@@ -48,7 +51,7 @@ impl Directory {
         std::fs::create_dir_all(root).map_err(|source| directory.io(source))?;
         // What is stored is for clients of the store, not for all users of this machine.
         if let Err(error) = std::fs::set_permissions(root, std::fs::Permissions::from_mode(0o700)) {
-            tracing::warn!(%error, directory = %root.display(), "other users of this machine may read the store");
+            tracing::warn!(%error, directory = %root.display(), "the store may be readable by other users on this host");
         }
         let held = claim(&root.join("LOCK")).map_err(|error| match error {
             ClaimError::Io(source) => directory.io(source),

@@ -54,7 +54,7 @@ impl Housekeeper {
     fn note_leader(&self, last: &mut Option<MemberId>) {
         let leader = self.raft.metrics().borrow().current_leader;
         if leader.is_some() && leader != *last {
-            tracing::info!(leader, "the leader is known");
+            tracing::info!(leader, "leader changed");
             self.metrics.raft.leader_changes.inc();
             *last = leader;
         }
@@ -97,7 +97,7 @@ impl Housekeeper {
         let now = KnownPeers { addresses };
         match identity::write(&self.peers_file, &now) {
             Ok(()) => *known = now,
-            Err(error) => tracing::warn!(%error, "the list of members cannot be written"),
+            Err(error) => tracing::warn!(%error, "failed to write the member list"),
         }
     }
 
@@ -122,7 +122,7 @@ impl Housekeeper {
         if log_bytes > SNAPSHOT_LOG_BYTES.max(self.state.snapshot_bytes() * 2) {
             *asked_at = last;
             if let Err(fatal) = self.raft.trigger().snapshot().await {
-                tracing::warn!(%fatal, "a snapshot cannot be taken");
+                tracing::warn!(%fatal, "failed to take a snapshot");
             }
         }
     }

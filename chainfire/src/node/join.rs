@@ -68,7 +68,7 @@ pub async fn ask_for_place(via: &[String], ask: &Ask<'_>, within: Duration) -> R
         if Instant::now() + STEP_EVERY >= deadline {
             return Err(StartError::Join { reason });
         }
-        tracing::info!(%reason, "no place yet, asking again");
+        tracing::info!(%reason, "failed to join; retrying");
         tokio::time::sleep(STEP_EVERY).await;
     }
 }
@@ -140,9 +140,9 @@ async fn complete(member: &Member, options: &NodeOptions, identity_file: &Path) 
     };
     if let Err(error) = identity::write(identity_file, &settled) {
         // At the next start, the member finds that it is a voter and writes the file then.
-        tracing::warn!(%error, "the identity cannot be written");
+        tracing::warn!(%error, "failed to write the member identity");
     }
-    tracing::info!(id = settled.member_id, "this member votes");
+    tracing::info!(id = settled.member_id, "this member is now a voter");
 }
 
 /// Returns when a leader has confirmed that the cluster knows this member by this address. The member's own log proves
@@ -161,7 +161,7 @@ async fn announce(member: &Member, address: &str) {
         let Err(status) = asked else { return };
         if has_moved && refusal != status.message() {
             status.message().clone_into(&mut refusal);
-            tracing::warn!(address, reason = refusal, "the others do not reach this member yet");
+            tracing::warn!(address, reason = refusal, "other members cannot reach this member yet");
         }
         let pause = if is_refusal(&status) { REFUSED_FOR } else { STEP_EVERY };
         tokio::time::sleep(pause).await;
@@ -183,7 +183,7 @@ async fn ask_to_move(member: &Member, address: &str) -> Result<(), Status> {
             moved => moved.map_err(|error| Status::failed_precondition(error.to_string())),
         };
     }
-    let mut outcome = Err(Status::unavailable("no other member answers"));
+    let mut outcome = Err(Status::unavailable("no other member responded"));
     let membership = member.membership();
     for (_, peer) in membership.nodes().filter(|(id, _)| **id != member.id()) {
         let mut request = tonic::Request::new(request.clone());
@@ -230,7 +230,7 @@ async fn found(member: &Member, options: &NodeOptions) {
     if let Ok(false) = member.raft().is_initialized().await {
         let members = std::collections::BTreeMap::from([(member.id(), me)]);
         if let Err(error) = member.raft().initialize(members).await {
-            tracing::error!(%error, "the cluster cannot be founded");
+            tracing::error!(%error, "failed to initialize the cluster");
             return;
         }
     }
@@ -240,7 +240,7 @@ async fn found(member: &Member, options: &NodeOptions) {
             level: FEATURE_LEVEL,
         });
         if let Err(error) = member.proposals().submit_one(command).await {
-            tracing::debug!(%error, "not founded yet");
+            tracing::debug!(%error, "cluster not initialized yet");
             tokio::time::sleep(STEP_EVERY).await;
         }
     }

@@ -259,13 +259,13 @@ impl Member {
             }
             // The log of a leader can fail after the leader has responded.
             if self.log.last_failure().is_some() {
-                return self.classify("its log has stopped".to_owned(), false);
+                return self.classify("the log has stopped".to_owned(), false);
             }
             // Neither a log failure nor damage found by a read triggers a notification, so check periodically.
             match tokio::time::timeout(Duration::from_millis(500), known.changed()).await {
                 Ok(Ok(())) | Err(_) => {}
                 Ok(Err(_)) => {
-                    let reason = self.fatal().unwrap_or_else(|| "its replication has ended".to_owned());
+                    let reason = self.fatal().unwrap_or_else(|| "replication has stopped".to_owned());
                     return self.classify(reason, false);
                 }
             }
@@ -297,7 +297,7 @@ impl Member {
             .await
             .is_err()
         {
-            tracing::warn!("replication did not end in 5 s");
+            tracing::warn!("replication did not stop within 5 s");
         }
         self.tasks.wait().await;
         let log = self.log.clone();
@@ -323,11 +323,11 @@ impl Member {
         match tokio::time::timeout(SNAPSHOT_DEADLINE, waiting).await {
             Ok(Ok(metrics)) => Ok(taken(&metrics)),
             Ok(Err(_)) => Err(KvError::Unavailable {
-                reason: "it is stopping".to_owned(),
+                reason: "shutting down".to_owned(),
             }),
             Err(_) => Err(KvError::Timeout {
                 waited_ms: u64::try_from(SNAPSHOT_DEADLINE.as_millis()).unwrap_or(u64::MAX),
-                reason: "the snapshot is not finished".to_owned(),
+                reason: "the snapshot is still in progress".to_owned(),
             }),
         }
     }
@@ -335,7 +335,7 @@ impl Member {
     /// The error for requests that arrive while there is no leader.
     pub fn no_leader(&self) -> KvError {
         KvError::NoLeader {
-            reason: format!("member {} knows no leader", self.id()),
+            reason: format!("member {} has no leader", self.id()),
         }
     }
 }

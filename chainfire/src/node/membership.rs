@@ -21,13 +21,16 @@ const CHANGE_DEADLINE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
 pub enum MembershipError {
-    #[error("there is no member {id}; 'chainfire member list' shows who there is")]
+    #[error("member {id} not found; see 'chainfire member list'")]
     Unknown { id: MemberId },
-    #[error("member {id} votes already")]
+    #[error("member {id} is already a voter")]
     AlreadyVoter { id: MemberId },
-    #[error("member {id} is a learner that has not caught up: it lacks {behind} entries; wait and try again")]
+    #[error("learner {id} has not caught up: {behind} entries behind; try again later")]
     Behind { id: MemberId, behind: u64 },
-    #[error("refused: {change} would leave the voters {voters:?}, of which only {answering:?} answer: no quorum")]
+    #[error(
+        "refused: {change} would leave the voters {voters:?}, of which only {answering:?} are \
+         reachable: no quorum"
+    )]
     NoQuorum {
         change: String,
         voters: Vec<MemberId>,
@@ -35,19 +38,22 @@ pub enum MembershipError {
     },
     #[error("refused: member {id} is the last voter")]
     LastVoter { id: MemberId },
-    #[error("{address} belongs to voter {id}: remove or replace that one first")]
+    #[error("{address} belongs to voter {id}: remove or replace that member first")]
     AddressTaken { address: String, id: MemberId },
-    #[error("member {id} still answers at {address}: the one that asks to be reached elsewhere may be a copy of it")]
+    #[error(
+        "member {id} still responds at {address}: the member requesting the address change may be \
+         a clone"
+    )]
     StillThere { id: MemberId, address: String },
-    #[error("member {id} does not answer at {address}")]
+    #[error("member {id} is unreachable at {address}")]
     NotThere { id: MemberId, address: String },
-    #[error("the address {address:?} is not HOST:PORT: {reason}")]
+    #[error("invalid address {address:?}, expected HOST:PORT: {reason}")]
     BadAddress { address: String, reason: String },
     #[error("member {id} cannot apply feature level {level} ({reason}): upgrade every member first")]
     TooOld { id: MemberId, level: u32, reason: String },
-    #[error("this is cluster {ours}, the request is meant for {theirs}")]
+    #[error("cluster mismatch: this is cluster {ours}, but the request is for {theirs}")]
     OtherCluster { ours: String, theirs: String },
-    #[error("another change of membership is under way; try again")]
+    #[error("another membership change is in progress; try again")]
     UnderWay,
     #[error(transparent)]
     Kv(#[from] KvError),
@@ -124,7 +130,7 @@ async fn allot(member: &Member) -> Result<MemberId, MembershipError> {
     match member.proposals().submit_one(command).await? {
         Answer::MemberId(id) => Ok(id),
         other => Err(MembershipError::Kv(KvError::Internal {
-            reason: format!("a request for an id was answered with {other:?}"),
+            reason: format!("unexpected response to a member ID request: {other:?}"),
         })),
     }
 }
@@ -212,7 +218,7 @@ pub async fn replace(member: &Member, dead: MemberId, learner: MemberId) -> Resu
     }
     caught_up(member, learner)?;
     let after = with(&before, Some(learner), Some(dead));
-    quorum_answers(member, &after, &format!("replacing member {dead} by {learner}")).await?;
+    quorum_answers(member, &after, &format!("replacing member {dead} with {learner}")).await?;
     let change = ChangeMembers::ReplaceAllVoters(after);
     bounded(member.raft().change_membership(change, false)).await
 }
@@ -223,7 +229,7 @@ pub async fn all_know_level(member: &Member, level: u32) -> Result<(), Membershi
         let known = known_level(member, &peer.address).await;
         let reason = match known {
             Ok(known) if known >= level => continue,
-            Ok(known) => format!("it knows level {known}"),
+            Ok(known) => format!("supports up to level {known}"),
             Err(reason) => reason,
         };
         return Err(MembershipError::TooOld { id: *id, level, reason });
@@ -241,7 +247,7 @@ async fn known_level(member: &Member, address: &str) -> Result<u32, String> {
     match status {
         Ok(Ok(status)) => Ok(status.into_inner().known_feature_level),
         Ok(Err(status)) => Err(status.message().to_owned()),
-        Err(_) => Err("it does not answer".to_owned()),
+        Err(_) => Err("no response".to_owned()),
     }
 }
 
@@ -327,14 +333,14 @@ async fn bounded<T>(
         }
         Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
             Err(MembershipError::Kv(KvError::NoLeader {
-                reason: "this member no longer leads".to_owned(),
+                reason: "this member is no longer the leader".to_owned(),
             }))
         }
         Ok(Err(error)) => Err(MembershipError::Kv(KvError::Internal {
             reason: error.to_string(),
         })),
         Err(_) => Err(MembershipError::Kv(KvError::OutcomeUnknown {
-            reason: "the change of membership was not confirmed in 10 s".to_owned(),
+            reason: "the membership change was not confirmed within 10 s".to_owned(),
         })),
     }
 }

@@ -130,7 +130,7 @@ impl Node {
             Phase::Serving(member) => Ok(Arc::clone(member)),
             Phase::Down { problem } => Err(problem.clone()),
             Phase::Stopped => Err(KvError::Unavailable {
-                reason: "it is stopping".to_owned(),
+                reason: "shutting down".to_owned(),
             }),
         }
     }

@@ -50,13 +50,13 @@ pub enum RecoverError {
     Directory(#[from] DirectoryError),
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    #[error("{directory} belongs to no cluster: there is nothing to go on with")]
+    #[error("{directory} does not belong to a cluster: nothing to recover")]
     NoMember { directory: PathBuf },
-    #[error("{directory} holds a store already: a backup is restored into an empty directory")]
+    #[error("{directory} already contains a store: restore the backup into an empty directory")]
     NotEmpty { directory: PathBuf },
-    #[error("the log cannot be trusted ({0}): recover another member, or a backup")]
+    #[error("the log is unusable ({0}): recover from another member or a backup")]
     Log(#[from] OpenError),
-    #[error("the state cannot be trusted ({0}): recover another member, or a backup")]
+    #[error("the state is unusable ({0}): recover from another member or a backup")]
     State(#[from] StateError),
     #[error("the log cannot be replayed: {reason}")]
     Replay { reason: String },
@@ -64,7 +64,7 @@ pub enum RecoverError {
     Snapshot(#[from] SnapshotError),
     #[error(transparent)]
     Kv(#[from] KvError),
-    #[error("the state says of its members what cannot be read: {reason}")]
+    #[error("invalid membership in the stored state: {reason}")]
     Members { reason: String },
 }
 
@@ -346,7 +346,7 @@ fn finish(directory: &Directory) -> Result<String, RecoverError> {
     let identity = Identity {
         cluster_id: file.meta.cluster_id.clone(),
         member_id: own.ok_or_else(|| RecoverError::Members {
-            reason: "nobody votes".to_owned(),
+            reason: "no voters".to_owned(),
         })?,
         wants_vote: false,
         replaces: None,
@@ -361,7 +361,7 @@ fn finish(directory: &Directory) -> Result<String, RecoverError> {
     // Write the new id first: without its log, the new member has promised nothing to anyone.
     identity::write(&directory.identity(), &identity)?;
     let aside = directory.quarantine()?;
-    tracing::info!(aside = %aside.display(), "set the store of the old cluster aside");
+    tracing::info!(aside = %aside.display(), "moved the old cluster's store aside");
     // The addresses of the lost members are no longer useful.
     let _ = std::fs::remove_file(directory.peers());
     let snapshots = directory.root().join("snapshots");

@@ -52,7 +52,7 @@ impl Kv for Store {
             .await
             .unwrap_or_else(|died| {
                 Err(KvError::Internal {
-                    reason: format!("the reading ended: {died}"),
+                    reason: format!("the read was aborted: {died}"),
                 })
             })
     }
@@ -64,7 +64,7 @@ impl Kv for Store {
         match member.proposals().submit_one(command).await? {
             Answer::Txn(answer) => Ok(answer),
             other => Err(KvError::Internal {
-                reason: format!("a transaction was answered with {other:?}"),
+                reason: format!("unexpected response to a transaction: {other:?}"),
             }),
         }
     }

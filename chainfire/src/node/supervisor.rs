@@ -41,17 +41,20 @@ pub enum StartError {
     Log(#[from] OpenError),
     #[error("state: {0}")]
     State(#[from] StateError),
-    #[error("replication cannot start: {reason}")]
+    #[error("failed to start replication: {reason}")]
     Raft { reason: String },
-    #[error("{directory} belongs to no cluster yet: found one with --init, or join one with --join HOST:PORT")]
+    #[error(
+        "{directory} does not belong to a cluster yet: create one with --init, or join one with \
+         --join HOST:PORT"
+    )]
     NoIdentity { directory: String },
-    #[error("a recovery of this directory has begun ({path}): complete it by doing it again")]
+    #[error("recovery of this directory is incomplete ({path}): run the recovery again")]
     RecoveryBegun { path: std::path::PathBuf },
     #[error("cannot join: {reason}")]
     Join { reason: String },
     #[error(
-        "what is stored in {directory} cannot be trusted ({reason}), and no other member is known to seed it anew: \
-         restore a backup with 'chainfire snapshot restore'"
+        "the store in {directory} cannot be trusted ({reason}), and there is no known member to \
+         reseed it from: restore a backup with 'chainfire snapshot restore'"
     )]
     DamagedAndAlone { directory: String, reason: String },
 }
@@ -123,7 +126,7 @@ pub async fn start(
     }
     let (phase, _) = watch::channel(Phase::Down {
         problem: KvError::Unavailable {
-            reason: "it is starting".to_owned(),
+            reason: "starting up".to_owned(),
         },
     });
     let stop = CancellationToken::new();
@@ -148,7 +151,7 @@ pub async fn start(
         Ok(Err(error)) => return Err(error),
         Err(_) => {
             return Err(StartError::Raft {
-                reason: "the supervisor has ended".to_owned(),
+                reason: "the supervisor has exited".to_owned(),
             });
         }
     }
@@ -172,7 +175,7 @@ impl Supervisor {
         let mut report = |outcome: Result<(), StartError>| match (first.take(), outcome) {
             // The caller that started this node may have gone away.
             (Some(waiting), outcome) => drop(waiting.send(outcome)),
-            (None, Err(error)) => tracing::error!(%error, "this member cannot go on"),
+            (None, Err(error)) => tracing::error!(%error, "this member failed and cannot continue"),
             (None, Ok(())) => {}
         };
         while !self.stop.is_cancelled() {
@@ -196,7 +199,7 @@ impl Supervisor {
                 },
             };
             if let Some(problem) = problem {
-                tracing::warn!(%problem, "this member does not serve");
+                tracing::warn!(%problem, "this member is unavailable");
                 self.down(problem);
                 self.pause(RETRY_EVERY).await;
             }
@@ -244,12 +247,12 @@ impl Supervisor {
             }
         }
         let pace = *pace.borrow();
-        tracing::info!(pace, "this member reopens with other timings");
+        tracing::info!(pace, "restarting this member with new timings");
         if let Err(error) = identity::write(&self.directory.root().join(PACE_FILE), &pace) {
-            tracing::warn!(%error, "the next start begins at the former pace");
+            tracing::warn!(%error, "failed to save the timings; the next start uses the previous ones");
         }
         self.down(KvError::Unavailable {
-            reason: "it reopens with other timings".to_owned(),
+            reason: "restarting with new timings".to_owned(),
         });
     }
 
@@ -303,7 +306,7 @@ impl Supervisor {
         };
         settling.abort();
         if let Some(ending) = &ending {
-            tracing::error!(?ending, "this member has ended");
+            tracing::error!(?ending, "this member has stopped");
             self.down(problem_of(ending));
         }
         member.close().await;
@@ -312,7 +315,7 @@ impl Supervisor {
             Ending::DiskFull(_) => self.wait_for_room().await,
             Ending::SetBack(reason) => match self.seed_anew(reason, Store::SetBack).await {
                 Ok(()) => return None,
-                Err(error) => tracing::error!(%error, "this member cannot be seeded anew"),
+                Err(error) => tracing::error!(%error, "failed to reseed this member"),
             },
             Ending::Damaged(_) | Ending::Failed(_) => {}
         }
@@ -334,7 +337,7 @@ impl Supervisor {
                 Ok(None)
             }
             Remedy::SeedAnew => {
-                tracing::warn!(%error, "what is stored cannot be trusted");
+                tracing::warn!(%error, "the store cannot be trusted");
                 self.seed_anew(&error.to_string(), Store::Damaged).await?;
                 Ok(None)
             }
@@ -362,8 +365,9 @@ impl Supervisor {
         let old = identity::read::<Identity>(&self.directory.identity()).ok().flatten();
         self.down(KvError::Unavailable {
             reason: format!(
-                "its store cannot be trusted ({reason}); it is seeded anew under another id as soon as a majority of the \
-                 members answers. If that is lost for good, one of them has to be recovered as a new cluster"
+                "its store cannot be trusted ({reason}); the member will be reseeded with a new \
+                 ID once a majority of members is reachable. If quorum is permanently lost, \
+                 recover one member as a new cluster"
             ),
         });
         let ask = join::Ask {
@@ -386,15 +390,15 @@ impl Supervisor {
                 Ok(identity) => {
                     // Move the store first: after a crash between the two steps, the member asks for a new id again.
                     let aside = self.directory.quarantine()?;
-                    tracing::warn!(aside = %aside.display(), id = identity.member_id, "set the store aside");
+                    tracing::warn!(aside = %aside.display(), id = identity.member_id, "moved the store aside");
                     identity::write(&self.directory.identity(), &identity)?;
                     return Ok(());
                 }
-                Err(error) => tracing::warn!(%error, "no place yet"),
+                Err(error) => tracing::warn!(%error, "failed to rejoin the cluster"),
             }
             self.pause(RETRY_EVERY).await;
             if store == Store::SetBack {
-                tracing::warn!("no majority gives it a place: this member opens its store again");
+                tracing::warn!("no quorum to rejoin the cluster: reopening the existing store");
                 return Ok(());
             }
         }

@@ -156,7 +156,7 @@ impl Elections {
         let _standing = self.contact.begin_standing();
         let began = Instant::now();
         if let Err(fatal) = self.raft.trigger().elect().await {
-            tracing::error!(%fatal, "cannot stand for election");
+            tracing::error!(%fatal, "failed to start an election");
         }
         let mut known = self.raft.metrics();
         // Until the new term is on this member's disk, the metrics still report the lost leader.
@@ -181,17 +181,20 @@ impl Elections {
         if alone || (is_heard && is_well) {
             tokio::time::sleep(WATCH_EVERY).await;
         } else if !is_heard {
-            self.give_way("no quorum answers this leader").await;
+            self.give_way("the leader cannot reach a quorum").await;
         } else if self.another_has_room(standing).await {
-            self.give_way("its disk is full or slow, or its controller stands still, and another member is well")
-                .await;
+            self.give_way(
+                "the leader's disk is full or slow, or its controller is stalled, and another \
+                 member is healthy",
+            )
+            .await;
         } else {
             tokio::time::sleep(self.timing.lease).await;
         }
     }
 
     async fn give_way(&self, why: &str) {
-        tracing::warn!(why, "this leader gives way");
+        tracing::warn!(why, "stepping down as leader");
         self.metrics.stood_aside.inc();
         self.raft.runtime_config().heartbeat(false);
         let silent = self.contact.begin_giving_way();
@@ -248,8 +251,8 @@ impl Elections {
             }
             match asked.next().await {
                 Some((id, Ok(reply))) if reply.granted => granted.push(id),
-                Some((id, Ok(reply))) => tracing::debug!(id, reason = %reply.reason, "would not vote for this member"),
-                Some((id, Err(status))) => tracing::debug!(id, reason = %status.message(), "did not say"),
+                Some((id, Ok(reply))) => tracing::debug!(id, reason = %reply.reason, "pre-vote rejected"),
+                Some((id, Err(status))) => tracing::debug!(id, reason = %status.message(), "pre-vote request failed"),
                 None => return false,
             }
         }
@@ -285,13 +288,13 @@ impl PreVote {
     /// Whether this member would vote for the candidate, or the reason why not.
     pub fn answer(&self) -> Result<(), String> {
         if self.leading {
-            return Err("this member leads".to_owned());
+            return Err("this member is the leader".to_owned());
         }
         if self.standing {
-            return Err("this member stands itself".to_owned());
+            return Err("this member is also a candidate".to_owned());
         }
         if self.silence < self.lease {
-            return Err(format!("a leader was heard {} ms ago", self.silence.as_millis()));
+            return Err(format!("last leader contact was {} ms ago", self.silence.as_millis()));
         }
         if self.candidate_last < self.my_last {
             return Err("the candidate's log is behind".to_owned());

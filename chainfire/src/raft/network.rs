@@ -131,7 +131,7 @@ impl Peers {
     ) -> Result<T, Status> {
         let outcome = match tokio::time::timeout_at(deadline, call).await {
             Ok(outcome) => outcome.map(tonic::Response::into_inner),
-            Err(_) => Err(Status::deadline_exceeded(format!("{address} does not answer"))),
+            Err(_) => Err(Status::deadline_exceeded(format!("{address} did not respond"))),
         };
         self.judge(address, outcome)
     }
@@ -233,7 +233,7 @@ impl PeerNetwork {
     fn check_answer(&self, asked: Vote, answered: Option<proto::Vote>) -> Result<(), Status> {
         let vote = Vote::from(answered.unwrap_or_default());
         terms::check(asked.leader_id.term, &vote, None).map_err(|implausible| {
-            tracing::warn!(member = self.target, address = self.address, %implausible, "an answer is refused");
+            tracing::warn!(member = self.target, address = self.address, %implausible, "rejected an invalid response");
             Status::unavailable(implausible.to_string())
         })
     }
@@ -246,7 +246,7 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<MemberId>, AppendError> {
         if self.contact.is_giving_way() {
-            return Err(unreachable(Status::unavailable("this leader gives way to another")));
+            return Err(unreachable(Status::unavailable("this leader is stepping down")));
         }
         let deadline = Instant::now() + option.hard_ttl();
         let committed = self.synced(rpc.leader_commit).await;
@@ -342,7 +342,7 @@ fn append_reply(reply: proto::AppendReply) -> Result<AppendEntriesResponse<Membe
         Ok(Outcome::HigherVote) => Ok(AppendEntriesResponse::HigherVote(Vote::from(
             reply.vote.unwrap_or_default(),
         ))),
-        Err(_) => Err(Status::internal("the member answered with an unknown outcome")),
+        Err(_) => Err(Status::internal("the member responded with an unknown outcome")),
     }
 }
 

@@ -26,7 +26,7 @@ pub fn chunks(file: SnapshotFile) -> impl Stream<Item = Bytes> {
             Ok(data) if !data.is_empty() => data,
             Ok(_) => return None,
             Err(error) => {
-                tracing::warn!(%error, path = %file.path.display(), "a snapshot cannot be read");
+                tracing::warn!(%error, path = %file.path.display(), "failed to read a snapshot");
                 return None;
             }
         };

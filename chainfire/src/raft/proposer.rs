@@ -99,14 +99,14 @@ impl Proposals {
         let command = proto::Command { command: Some(command) };
         let mut answers = self.submit(vec![command]).await?;
         answers.pop().ok_or_else(|| KvError::Internal {
-            reason: "a command was not answered".to_owned(),
+            reason: "no response to a command".to_owned(),
         })
     }
 }
 
 fn stopping() -> KvError {
     KvError::Unavailable {
-        reason: "it is stopping".to_owned(),
+        reason: "shutting down".to_owned(),
     }
 }
 
@@ -177,7 +177,7 @@ impl Proposer {
                 return Ok(answers);
             }
             Err(KvError::Internal {
-                reason: format!("{total} commands got {} answers", answers.len()),
+                reason: format!("expected {total} command responses, got {}", answers.len()),
             })
         });
         match outcome {
@@ -216,7 +216,7 @@ impl Proposer {
             let attempt = match leader {
                 Some((id, _)) if id == self.id => self.propose_here(commands.clone(), deadline).await,
                 Some((id, address)) => self.propose_there(id, &address, commands.clone(), deadline).await,
-                None => Attempt::NotTaken("no member leads".to_owned()),
+                None => Attempt::NotTaken("no leader elected".to_owned()),
             };
             let reason = match attempt {
                 Attempt::Decided(outcome) => return outcome,
@@ -252,13 +252,13 @@ impl Proposer {
         Attempt::Decided(match tokio::time::timeout_at(deadline, answered).await {
             Ok(Ok(Ok(response))) => Ok(response.data),
             Ok(Ok(Err(ClientWriteError::ForwardToLeader(_)))) => {
-                return Attempt::NotTaken("this member no longer leads".to_owned());
+                return Attempt::NotTaken("this member is no longer the leader".to_owned());
             }
             Ok(Ok(Err(error))) => Err(KvError::Internal {
                 reason: error.to_string(),
             }),
-            Ok(Err(_)) => unknown("this member stopped leading while the write was under way"),
-            Err(_) => unknown("no quorum confirmed the write in time"),
+            Ok(Err(_)) => unknown("this member lost leadership during the write"),
+            Err(_) => unknown("timed out waiting for a quorum to confirm the write"),
         })
     }
 
@@ -296,7 +296,7 @@ impl Proposer {
             outcome = self.peers.propose(id, address, commands, deadline) => outcome,
             // Without this, a leader that hangs would block the callers until their deadline.
             Ok(_) = replaced => {
-                return Attempt::Decided(unknown("the leader was replaced while the write was under way"));
+                return Attempt::Decided(unknown("the leader changed during the write"));
             }
         };
         match outcome {
@@ -334,7 +334,7 @@ fn gather(first: Pending, waiting: &mut mpsc::Receiver<Pending>) -> Vec<Pending>
         if pending.deadline <= now {
             let _ = pending.answer.send(Err(KvError::Timeout {
                 waited_ms: 0,
-                reason: "it waited too long to be proposed".to_owned(),
+                reason: "the write was queued for too long".to_owned(),
             }));
         } else {
             commands += pending.commands.len();
@@ -356,7 +356,7 @@ pub fn answer_to_proto(answer: Answer) -> proto::CommandAnswer {
             Answer::MemberId(id) => Wire::MemberId(id),
             Answer::Level(level) => Wire::Level(level),
             Answer::Refused(reason) => Wire::Refused(reason),
-            Answer::Unknown => Wire::Refused("no member knows this kind of command".to_owned()),
+            Answer::Unknown => Wire::Refused("unsupported command type".to_owned()),
         }),
     }
 }
@@ -370,7 +370,7 @@ fn answer_from_proto(answer: proto::CommandAnswer) -> Result<Answer, KvError> {
         Some(Wire::Refused(reason)) => Ok(Answer::Refused(reason)),
         // The command was carried out, but this version cannot read the answer.
         None => Err(KvError::OutcomeUnknown {
-            reason: "the leader's answer is not understood by this version".to_owned(),
+            reason: "the leader's response is not supported by this version".to_owned(),
         }),
     }
 }

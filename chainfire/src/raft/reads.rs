@@ -55,7 +55,7 @@ impl Reads {
 
 fn stopping() -> KvError {
     KvError::Unavailable {
-        reason: "it is stopping".to_owned(),
+        reason: "shutting down".to_owned(),
     }
 }
 
@@ -149,7 +149,7 @@ impl Reader {
             })
         };
         match leader {
-            None => Err("no member leads".to_owned()),
+            None => Err("no leader elected".to_owned()),
             Some((id, _)) if id == self.id => confirmed_index(&self.raft).await.map_err(|error| error.to_string()),
             Some((id, address)) => {
                 // A leader that has just crashed must not block the reads until their deadline.
@@ -168,10 +168,10 @@ pub async fn confirmed_index(raft: &Raft) -> Result<u64, KvError> {
     match raft.get_read_log_id().await {
         Ok((read, _)) => Ok(read.map_or(0, |id| id.index)),
         Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(error))) => Err(KvError::NoLeader {
-            reason: format!("only members {:?} confirm this leader", error.got),
+            reason: format!("the leader can only reach members {:?}", error.got),
         }),
         Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(_))) => Err(KvError::NoLeader {
-            reason: "this member does not lead".to_owned(),
+            reason: "this member is not the leader".to_owned(),
         }),
         Err(RaftError::Fatal(fatal)) => Err(KvError::Unavailable {
             reason: fatal.to_string(),

@@ -34,11 +34,12 @@ use crate::types::LogId;
 /// Why a store must not be used any longer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Setback {
-    #[error("its log once went up to {had} and now ends at {ends}: its disk was set back to an older copy", ends = ends(.last))]
+    #[error("the log previously reached {had} but now ends at {ends}: the disk was rolled back to an \
+         older state", ends = ends(.last))]
     Own { had: LogId, last: Option<LogId> },
     #[error(
-        "it has applied {applied}, and a majority goes on with {theirs} in that place: members of it were set back to \
-         older copies"
+        "this member applied {applied}, but a majority has {theirs} at that position: members of \
+         that majority were rolled back to an older state"
     )]
     Majority { applied: LogId, theirs: LogId },
 }

@@ -11,9 +11,9 @@ const MOST_AHEAD: u64 = 1 << 32;
 /// Why a message is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Implausible {
-    #[error("term {theirs} is refused: this member is in term {ours}, and no elections can have led from there to it")]
+    #[error("term {theirs} rejected: implausibly far ahead of this member's term {ours}")]
     Ahead { theirs: u64, ours: u64 },
-    #[error("an entry of term {entry} is refused in a message of term {vote}, which is earlier")]
+    #[error("entry of term {entry} rejected: the message has the earlier term {vote}")]
     Later { entry: u64, vote: u64 },
 }
 

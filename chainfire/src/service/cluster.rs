@@ -104,9 +104,9 @@ fn state_name(state: ServerState) -> &'static str {
 fn problem_of(member: &Member, metrics: &openraft::RaftMetrics<MemberId, Peer>) -> String {
     let silent = metrics.millis_since_quorum_ack.map(std::time::Duration::from_millis);
     match metrics.current_leader {
-        None => "no leader is known: is a majority of the voters running and reachable?".to_owned(),
+        None => "no leader is known: check that a majority of voters is running and reachable".to_owned(),
         Some(id) if id == member.id() && silent.is_some_and(|silent| silent > member.timing().lease * 2) => {
-            "no quorum answers this leader: is a majority of the voters running and reachable?".to_owned()
+            "the leader has no quorum: check that a majority of voters is running and reachable".to_owned()
         }
         Some(_) => String::new(),
     }
@@ -282,7 +282,8 @@ impl cluster_server::Cluster for ClusterService {
         };
         if request.level > FEATURE_LEVEL {
             return Err(Status::failed_precondition(format!(
-                "the leader knows feature levels up to {FEATURE_LEVEL}: upgrade every member first"
+                "the leader supports feature levels up to {FEATURE_LEVEL}: upgrade every member \
+                 first"
             )));
         }
         membership::all_know_level(&member, request.level)
@@ -292,7 +293,9 @@ impl cluster_server::Cluster for ClusterService {
         match member.proposals().submit_one(command).await {
             Ok(Answer::Level(level)) => Ok(Response::new(proto::SetFeatureLevelResponse { level })),
             Ok(Answer::Refused(reason)) => Err(Status::failed_precondition(reason)),
-            Ok(other) => Err(Status::internal(format!("a level was answered with {other:?}"))),
+            Ok(other) => Err(Status::internal(format!(
+                "unexpected response to a feature level change: {other:?}"
+            ))),
             Err(error) => Err(wire::status_from_error(&error)),
         }
     }

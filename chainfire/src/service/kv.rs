@@ -85,7 +85,7 @@ impl proto::kv_server::Kv for KvService {
         let batches = self.kv.watch(prefix, from_revision).await.map_err(refuse)?;
         let goodbye = stream::once(async {
             Err(refuse(KvError::Unavailable {
-                reason: "it is shutting down".to_owned(),
+                reason: "shutting down".to_owned(),
             }))
         });
         let responses = batches

@@ -43,7 +43,7 @@ impl RaftService {
         }
         if to != member.id() {
             return Err(Status::failed_precondition(format!(
-                "this is member {}, not {to}: that one has left",
+                "this is member {}, not {to}, which has left the cluster",
                 member.id()
             )));
         }
@@ -62,7 +62,7 @@ fn believed(
     terms::check(term, &vote, named).map_err(|implausible| {
         let sender = vote.leader_id.node_id;
         let address = member.membership().get_node(&sender).map(|peer| peer.address.clone());
-        tracing::warn!(sender, address, %implausible, "a message in the name of a member is refused");
+        tracing::warn!(sender, address, %implausible, "rejected an invalid message claiming to be from a member");
         Status::invalid_argument(implausible.to_string())
     })?;
     Ok(vote)
@@ -173,7 +173,9 @@ impl raft_server::Raft for RaftService {
         use proto::snapshot_part::Part;
         let mut parts = request.into_inner();
         let Some(Part::Start(start)) = parts.message().await?.and_then(|first| first.part) else {
-            return Err(Status::invalid_argument("a snapshot begins with its description"));
+            return Err(Status::invalid_argument(
+                "a snapshot stream must begin with its metadata",
+            ));
         };
         let member = self.member(&start.cluster_id, start.to)?;
         let vote = believed(&member, start.vote, start.last.map(LogId::from))?;
@@ -233,7 +235,7 @@ impl raft_server::Raft for RaftService {
         if !member.leads() {
             // Do not forward the call again: the caller retries when it knows the leader.
             return Err(wire::status_from_error(&KvError::NoLeader {
-                reason: "the member that was asked does not lead".to_owned(),
+                reason: "the contacted member is not the leader".to_owned(),
             }));
         }
         check_commands(&request.commands).map_err(|error| wire::status_from_error(&error))?;
@@ -258,7 +260,7 @@ async fn receive(
     let mut written = 0;
     while let Some(part) = parts.message().await? {
         let Some(Part::Data(data)) = part.part else {
-            return Err(Status::invalid_argument("a snapshot has only one description"));
+            return Err(Status::invalid_argument("duplicate metadata in the snapshot stream"));
         };
         written += data.len() as u64;
         file.write_all(&data).await.map_err(|error| io_status(&error))?;
@@ -266,7 +268,7 @@ async fn receive(
     }
     if written != expected {
         return Err(Status::data_loss(format!(
-            "the snapshot has {expected} bytes, {written} arrived"
+            "snapshot size mismatch: expected {expected} bytes, received {written}"
         )));
     }
     file.sync_all().await.map_err(|error| io_status(&error))
@@ -305,7 +307,7 @@ fn malformed(error: CodecError) -> Status {
 }
 
 fn io_status(error: &std::io::Error) -> Status {
-    Status::internal(format!("the snapshot cannot be stored: {error}"))
+    Status::internal(format!("failed to store the snapshot: {error}"))
 }
 
 fn snapshot_status(error: SnapshotError) -> Status {

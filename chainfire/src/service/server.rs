@@ -57,9 +57,9 @@ const CALLS_PER_CONNECTION: u32 = 4096;
 pub enum ServerError {
     #[error(transparent)]
     Bind(#[from] BindError),
-    #[error("the reflection service cannot be built: {0}")]
+    #[error("failed to build the reflection service: {0}")]
     Reflection(#[from] tonic_reflection::server::Error),
-    #[error("the address cannot be read: {0}")]
+    #[error("failed to read the listen address: {0}")]
     Io(#[from] std::io::Error),
 }
 
@@ -134,7 +134,11 @@ async fn router(node: Node, stop: &CancellationToken) -> Result<axum::Router, Se
 pub async fn only_http2(request: Request, next: Next) -> Response {
     match request.version() {
         http::Version::HTTP_2 => next.run(request).await,
-        _ => (StatusCode::UPGRADE_REQUIRED, "this port speaks gRPC over HTTP/2 only\n").into_response(),
+        _ => (
+            StatusCode::UPGRADE_REQUIRED,
+            "this port only supports gRPC over HTTP/2\n",
+        )
+            .into_response(),
     }
 }
 
@@ -247,7 +251,7 @@ async fn accept<T, F: Future<Output = std::io::Result<T>>>(
             Ok(accepted) => return Some(accepted),
             Err(error) => {
                 // The process is probably out of file descriptors: wait until a connection ends.
-                tracing::warn!(%error, "a connection cannot be accepted");
+                tracing::warn!(%error, "failed to accept a connection");
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }
@@ -257,7 +261,7 @@ async fn accept<T, F: Future<Output = std::io::Result<T>>>(
 async fn drain(tasks: TaskTracker) {
     tasks.close();
     if tokio::time::timeout(DRAIN_DEADLINE, tasks.wait()).await.is_err() {
-        tracing::warn!("some connections did not end in time");
+        tracing::warn!("timed out waiting for connections to close");
     }
 }
 
@@ -269,7 +273,7 @@ async fn serve_in_turn<F: Future<Output = Result<(), ConnectionError>>>(
 ) {
     let serve = || async {
         if let Err(error) = serve().await {
-            tracing::debug!(error, "a connection ended");
+            tracing::debug!(error, "connection closed");
         }
     };
     match ticket {

@@ -29,7 +29,10 @@ const DELETE_CHUNK: usize = 512;
 pub enum ApplyError {
     #[error(transparent)]
     Base(#[from] BaseError),
-    #[error("the cluster uses feature level {level}, this version knows {FEATURE_LEVEL}: upgrade this member")]
+    #[error(
+        "the cluster uses feature level {level}, this version supports up to {FEATURE_LEVEL}: \
+         upgrade this member"
+    )]
     TooOld { level: u32 },
 }
 
@@ -45,11 +48,12 @@ pub fn check_commands(commands: &[proto::Command]) -> Result<(), KvError> {
                 if *level > FEATURE_LEVEL =>
             {
                 return refused(format!(
-                    "feature level {level} is beyond {FEATURE_LEVEL}, which the leader knows"
+                    "feature level {level} is not supported: the leader supports up to \
+                     {FEATURE_LEVEL}"
                 ));
             }
             Some(_) => {}
-            None => return refused("the leader does not know this kind of command: upgrade it".to_owned()),
+            None => return refused("the leader does not support this command type: upgrade the leader".to_owned()),
         }
     }
     Ok(())
@@ -59,7 +63,7 @@ pub fn check_commands(commands: &[proto::Command]) -> Result<(), KvError> {
 /// command is committed, so this member would stop at every start, and so would all others.
 pub fn apply_commands(window: &mut Window, at: LogId, commands: Bytes) -> Result<Vec<Answer>, ApplyError> {
     let unknown = |reason: String| {
-        tracing::error!(index = at.index, %reason, "a command in the log is not known to this version: skipped");
+        tracing::error!(index = at.index, %reason, "skipped a log command that this version does not support");
         Answer::Unknown
     };
     let mut tip = window.tip().clone();
@@ -84,7 +88,7 @@ pub fn apply_commands(window: &mut Window, at: LogId, commands: Bytes) -> Result
             Some(Command::AllotMember(allot)) => allot_member(&mut tip, allot.request_id),
             Some(Command::SetLevel(set)) => set_level(&mut tip, set.level),
             Some(Command::Found(found)) => found_cluster(&mut tip, found),
-            None => unknown("its kind is new".to_owned()),
+            None => unknown("unknown command type".to_owned()),
         });
     }
     tip.applied = Some(at);
@@ -285,7 +289,7 @@ fn allot_member(tip: &mut Boundary, request_id: String) -> Answer {
 fn set_level(tip: &mut Boundary, level: u32) -> Answer {
     let current = tip.settings.feature_level;
     if level < current {
-        return Answer::Refused(format!("the feature level is {current} and never goes down"));
+        return Answer::Refused(format!("the feature level is {current} and cannot be lowered"));
     }
     Arc::make_mut(&mut tip.settings).feature_level = level;
     Answer::Level(level)
@@ -293,7 +297,7 @@ fn set_level(tip: &mut Boundary, level: u32) -> Answer {
 
 fn found_cluster(tip: &mut Boundary, found: proto::Found) -> Answer {
     if !tip.settings.cluster_id.is_empty() {
-        return Answer::Refused("the cluster is founded already".to_owned());
+        return Answer::Refused("the cluster is already initialized".to_owned());
     }
     let settings: &mut Settings = Arc::make_mut(&mut tip.settings);
     settings.cluster_id = found.cluster_id;

@@ -32,9 +32,9 @@ const OPEN_AGAIN_AFTER: Duration = Duration::from_millis(2);
 pub enum BaseError {
     #[error("the state tree cannot be read or written: {0}")]
     Sled(#[from] sled::Error),
-    #[error("the state tree holds something unreadable: {0}")]
+    #[error("the state tree contains invalid data: {0}")]
     Undecodable(#[from] prost::DecodeError),
-    #[error("the rows do not add up: {found} rows found, {expected} recorded{detail}")]
+    #[error("state integrity check failed: {found} rows found, {expected} recorded{detail}")]
     Digest {
         found: u64,
         expected: u64,

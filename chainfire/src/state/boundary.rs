@@ -102,8 +102,8 @@ impl Boundary {
             revision: meta.revision,
             keys: meta.keys,
             digest: Digest::from_bytes(&meta.digest).ok_or(codec::CodecError::Missing {
-                message: "a record of the state",
-                field: "digest of 16 bytes",
+                message: "a state record",
+                field: "16-byte digest",
             })?,
             settings: Arc::new(Settings {
                 cluster_id: meta.cluster_id,

@@ -103,7 +103,7 @@ impl StateMachine {
             }
             if begun.elapsed() > FLUSH_DEADLINE {
                 return Err(write_error(&std::io::Error::other(
-                    "the state could not be flushed for 30 s",
+                    "flushing the state timed out after 30 s",
                 )));
             }
             // A reader that blocks the flusher may end without a flush, so check again soon.
@@ -130,7 +130,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let at = entry.log_id;
             self.gate.wait(at.index).await.map_err(|error| write_error(&error))?;
             let answer = self.apply_entry(entry).map_err(|error| {
-                tracing::error!(%error, index = at.index, "an entry cannot be applied");
+                tracing::error!(%error, index = at.index, "failed to apply an entry");
                 if let ApplyError::Base(error) = &error {
                     self.state.damaged(error);
                 }

@@ -41,7 +41,10 @@ pub enum StateError {
     Snapshot(#[from] SnapshotError),
     #[error(transparent)]
     Codec(#[from] CodecError),
-    #[error("the applied state is lost ({reason}) and the log no longer reaches back to the beginning")]
+    #[error(
+        "the applied state is lost ({reason}) and the log has been compacted, so it cannot be \
+         replayed"
+    )]
     NeedsReseed { reason: String },
 }
 
@@ -102,7 +105,7 @@ pub fn open(options: &StateOptions, log: LogExtent, metrics: Arc<StateMetrics>) 
     // sled panics on some trees that a power loss has torn.
     let opened = std::panic::catch_unwind(|| open_base(&directory, log.purged));
     let torn = || StateError::NeedsReseed {
-        reason: "sled cannot read it".to_owned(),
+        reason: "sled cannot read the database".to_owned(),
     };
     let ((base, tip), report) = match opened.unwrap_or_else(|_| Err(torn())) {
         // A snapshot that is newer than the log was received or restored, but not loaded yet.
@@ -146,7 +149,7 @@ fn open_base(directory: &StateDirectory, purged: Option<LogId>) -> Result<(Arc<B
     let tip = Boundary::from_meta(meta)?;
     if tip.applied < purged {
         return Err(StateError::NeedsReseed {
-            reason: "it is older than the beginning of the log".to_owned(),
+            reason: "the state is older than the first log entry".to_owned(),
         });
     }
     directory.remove_others(generation);
@@ -219,7 +222,7 @@ impl StateDirectory {
     fn current(&self) -> Result<u64, StateError> {
         match std::fs::read_to_string(self.root.join("CURRENT")) {
             Ok(text) => text.trim().parse().map_err(|_| StateError::NeedsReseed {
-                reason: "the file that names the current state is not readable".to_owned(),
+                reason: "the CURRENT file is unreadable".to_owned(),
             }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 if self.generations().is_empty() {
@@ -227,7 +230,7 @@ impl StateDirectory {
                     return Ok(1);
                 }
                 Err(StateError::NeedsReseed {
-                    reason: "the file that names the current state is missing".to_owned(),
+                    reason: "the CURRENT file is missing".to_owned(),
                 })
             }
             Err(error) => Err(self.io(error)),

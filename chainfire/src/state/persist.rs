@@ -66,7 +66,7 @@ fn run(state: &State, limits: FlushLimits, stop: &CancellationToken) {
     let runtime = match tokio::runtime::Builder::new_current_thread().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            tracing::error!(%error, "the flusher cannot start");
+            tracing::error!(%error, "failed to start the flusher");
             return;
         }
     };
@@ -103,7 +103,7 @@ fn drain(state: &State, end_bytes: usize, stop: &CancellationToken) {
             return;
         };
         if let Err(error) = flush.base.write(&flush.rows, Some(&flush.target.to_meta())) {
-            tracing::error!(%error, "the applied state cannot be stored");
+            tracing::error!(%error, "failed to persist the applied state");
             state.damaged(&error);
             state.flushed().notify_waiters();
             return;

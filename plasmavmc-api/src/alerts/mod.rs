@@ -51,7 +51,7 @@ fn changed(mut alerts: Alerts, request: SetAlertsRequest) -> Result<Alerts, ApiE
         if !webhook.is_empty() && site_of(&webhook).is_none() {
             return Err(ApiError::Field {
                 field: "webhook".to_owned(),
-                problem: "is no address that begins with https:// or http://".to_owned(),
+                problem: "must be a URL that starts with https:// or http://".to_owned(),
             });
         }
         alerts.webhook = Some(webhook).filter(|webhook| !webhook.is_empty());
@@ -115,7 +115,7 @@ impl AlertService for Api {
         let backend = self.backend(&request)?;
         backend.catch_up().await?;
         let (ways, host) = backend.cache.read(|view| (stored(view), view.host_name(backend.host)));
-        let begun = vec!["this is a test; nothing is wrong".to_owned()];
+        let begun = vec!["this is a test alert; no action is required".to_owned()];
         let delivered = deliver(
             self.place()?.local.clone(),
             &ways,
@@ -128,7 +128,7 @@ impl AlertService for Api {
         .await;
         let problem = match (delivered.has_arrived, delivered.problem.as_str()) {
             (true, "") => return Ok(Response::new(TestAlertsResponse {})),
-            (false, "") => "alerts go nowhere yet: set a webhook or a mail server first".to_owned(),
+            (false, "") => "no alert destination is configured: set a webhook or a mail server first".to_owned(),
             _ => delivered.problem,
         };
         Err(ApiError::AlertNotSent(problem).into())

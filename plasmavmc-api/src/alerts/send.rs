@@ -28,7 +28,7 @@ pub struct Message {
 
 impl Message {
     fn lines(&self) -> Vec<String> {
-        let over = self.over.iter().map(|text| format!("over: {text}"));
+        let over = self.over.iter().map(|text| format!("resolved: {text}"));
         self.begun.iter().cloned().chain(over).collect()
     }
 
@@ -67,7 +67,7 @@ pub async fn deliver(host: Arc<dyn LocalHost>, ways: &Alerts, message: Message) 
             .map(|url| post(&*host, &url, &message).map_err(|why| format!("the webhook failed: {why}")));
         let mailed = ways
             .mail
-            .map(|mail| send_mail(&mail, &message).map_err(|why| format!("the mail was not sent: {why}")));
+            .map(|mail| send_mail(&mail, &message).map_err(|why| format!("failed to send mail: {why}")));
         posted.into_iter().chain(mailed).collect()
     });
     let outcomes: Vec<Result<(), String>> = outcomes.await.unwrap_or_else(|error| vec![Err(error.to_string())]);
@@ -88,16 +88,16 @@ fn post(host: &dyn LocalHost, url: &str, message: &Message) -> Result<(), String
         "title": message.subject(), "text": text, "content": text, "message": text,
         "host": message.host, "begun": message.begun, "over": message.over,
     });
-    let agent = host.http_client(url, WITHIN).ok_or("its address is not valid")?;
+    let agent = host.http_client(url, WITHIN).ok_or("invalid URL")?;
     // A redirect would turn it into a request without a body.
     let request = agent.post(url).config().max_redirects(0).build();
     let answer = request.content_type("application/json").send(body.to_string());
     match answer
-        .map_err(|error| error.to_string().replace(url, "its address"))?
+        .map_err(|error| error.to_string().replace(url, "the webhook URL"))?
         .status()
     {
         status if status.is_success() => Ok(()),
-        status => Err(format!("it has answered {status}")),
+        status => Err(format!("HTTP status {status}")),
     }
 }
 
@@ -106,13 +106,13 @@ pub fn prepare(mail: &Mail, message: &Message) -> Result<(SmtpTransport, lettre:
     if mail.server.contains('@') {
         return Err((
             "server",
-            "contains a login: give the user and the password in their own fields".to_owned(),
+            "must not contain credentials: specify the user and password in their own fields".to_owned(),
         ));
     }
     let example = |_| {
         (
             "server",
-            "is no address such as smtps://HOST or smtp://HOST:587?tls=required".to_owned(),
+            "must be a URL such as smtps://HOST or smtp://HOST:587?tls=required".to_owned(),
         )
     };
     let mut server = SmtpTransport::from_url(&mail.server)
@@ -123,7 +123,7 @@ pub fn prepare(mail: &Mail, message: &Message) -> Result<(SmtpTransport, lettre:
     }
     let mailbox = |field, text: &String| {
         text.parse()
-            .map_err(|_| (field, format!("has {text:?}, which is no mail address")))
+            .map_err(|_| (field, format!("contains the invalid email address {text:?}")))
     };
     let mut head = lettre::Message::builder().from(mailbox("from", &mail.from)?);
     for to in &mail.to {
@@ -135,7 +135,7 @@ pub fn prepare(mail: &Mail, message: &Message) -> Result<(SmtpTransport, lettre:
         .header(ContentType::TEXT_PLAIN);
     let whole = head
         .body(message.text())
-        .map_err(|_| ("to", "is empty: say who gets the mail".to_owned()))?;
+        .map_err(|_| ("to", "must contain at least one recipient".to_owned()))?;
     Ok((server.build(), whole))
 }
 

@@ -36,7 +36,7 @@ pub async fn describe(
         return Err(refused(
             Code::NotFound,
             "BACKUP_NOT_FOUND",
-            "the repository has no backup without an id".to_owned(),
+            "backup not found: no backup ID was specified".to_owned(),
         ));
     }
     let mut saved = host
@@ -50,7 +50,7 @@ pub async fn describe(
 pub fn new_record(view: &ClusterView, id: VmId, spec: VmSpec, number: Option<VmNumber>) -> Result<VmRecord, ApiError> {
     restored::check_free(view, id, &spec)?;
     let number =
-        restored::number_for(view, number).ok_or_else(|| ApiError::Internal("every vmid is taken".to_owned()))?;
+        restored::number_for(view, number).ok_or_else(|| ApiError::Internal("all vmids are in use".to_owned()))?;
     Ok(VmRecord::from_parts(VmRecordParts {
         power: PowerWanted::Off,
         created_at_ms: wall_ms(),
@@ -132,8 +132,10 @@ pub fn check_fit(home: &AtHome<'_>, saved: &Saved) -> Result<(), ApiError> {
         None => Ok(()),
         Some((name, size_bytes)) => {
             let (vm, size) = (&home.record.value.spec().name, mib(*size_bytes));
-            let message =
-                format!("the backup has a disk {name} of {size}, which VM {vm} no longer has: restore it as a new VM");
+            let message = format!(
+                "the backup contains disk {name} ({size}), which VM {vm} no longer has: \
+                     restore the backup as a new VM"
+            );
             Err(refused(Code::FailedPrecondition, "DISKS_DIFFER", message))
         }
     }
@@ -147,7 +149,7 @@ pub async fn begin(
     let asked = Asked::new("RestoreBackup", &std::mem::take(&mut request.request_id), &request)?;
     let (target, saved) = describe(host, backend, &request.target, &request.id).await?;
     if request.temporary && request.new_name.is_empty() {
-        let (field, problem) = ("new_name".to_owned(), "is needed for a temporary VM".to_owned());
+        let (field, problem) = ("new_name".to_owned(), "is required for a temporary VM".to_owned());
         return Err(ApiError::Field { field, problem });
     }
     let (new_id, heard) = (VmId::from_uuid(Uuid::new_v4()), backend.look(|_, heard| heard.clone()));
@@ -211,8 +213,8 @@ fn check_replaceable(
     let name = &old.spec().name;
     if backend.find_vm(view, &request.replaces).ok() != Some(old.id()) {
         let message = format!(
-            "the backup is of the VM that is now called {name}. Restore it under a new name, or name that VM to \
-             replace its disks"
+            "the backup belongs to the VM that is now named {name}. Restore it under a new name, \
+             or specify that VM to replace its disks"
         );
         return Err(refusal(Code::FailedPrecondition, "VM_EXISTS", message)
             .with("vm", name)
@@ -222,13 +224,17 @@ fn check_replaceable(
     let (reason, message) = match (is_online, request.host_is_dead) {
         (true, true) => (
             "HOST_ALIVE",
-            format!("host {host}, which has VM {name}, is online: restore the VM without declaring its host dead"),
+            format!(
+                "host {host} of VM {name} is online: restore the VM without declaring its host \
+                 dead"
+            ),
         ),
         (false, false) => (
             "RESTORE_HOST_OFFLINE",
             format!(
-                "host {host}, which has VM {name}, is offline. If it is only cut off, the VM still runs there. Make sure that \
-                 it is off, and restore the VM on another host, declaring this one dead"
+                "host {host} of VM {name} is offline. If the host is only disconnected, the VM is \
+                 still running there. Make sure that the host is powered off, then declare it \
+                 dead to restore the VM on another host"
             ),
         ),
         _ => return Ok(()),

@@ -72,7 +72,7 @@ fn states_of(view: &ClusterView, record: &VmRecord, problems: &BySubject<Problem
             .map(|problem| problem.text.clone());
         let test_failure = state
             .test_failure
-            .map(|failure| format!("its test has failed: {}", failure.text));
+            .map(|failure| format!("restore test failed: {}", failure.text));
         Some(api::BackupState {
             target: target.to_string(),
             plan: plan.unwrap_or_default(),
@@ -167,7 +167,7 @@ impl BackupService for Api {
     ) -> Result<Response<BackupSettings>, Status> {
         let backend = self.backend(&request)?;
         if backend.scope.is_limited() {
-            return Err(ApiError::NeedsFullView("see the targets and plans of backups").into());
+            return Err(ApiError::NeedsFullView("view backup targets and plans").into());
         }
         backend.catch_up().await?;
         Ok(Response::new(backend.cache.read(targets::settings)))
@@ -202,7 +202,7 @@ impl BackupService for Api {
         let asked = Asked::new("CreateBackup", &std::mem::take(&mut request.request_id), &request)?;
         let work = |view: &ClusterView| {
             let (target, _) = targets::find(view, &request.target)?;
-            backend.scope.refuse_uncounted(view, "make backups")?;
+            backend.scope.refuse_uncounted(view, "create backups")?;
             Ok(DiskWork::Backup { target, plan: None })
         };
         Ok(Response::new(begin_for(&backend, (&asked, &request.id), work).await?))

@@ -83,7 +83,7 @@ pub async fn restore(
         refused(
             Code::NotFound,
             "BACKUP_NOT_FOUND",
-            format!("target {target} has no backup"),
+            format!("backup target {target} contains no backups"),
         )
     };
     let (_, saved) = describe(host, backend, target.as_str(), &all.last().ok_or_else(none)?.id).await?;
@@ -91,9 +91,7 @@ pub async fn restore(
     for (key, value) in parsed::<BTreeMap<String, Value>>(&saved, CLUSTER)? {
         match Key::parse(key.as_bytes()).and_then(|key| key.decode(value.to_string().as_bytes()).ok()) {
             Some(entry) => entries.push(entry),
-            None => answer
-                .notes
-                .push(format!("{key} is left out: this version cannot read it")),
+            None => answer.notes.push(format!("skipped {key}: this version cannot read it")),
         }
     }
     // VMs need their networks.
@@ -117,13 +115,13 @@ pub async fn restore(
             Entry::BackupPlan(name, plan) if plan.target != target => gone.push((name, plan)),
             entry => match backend.change_to(|view| add(view, &entry)).await {
                 Ok(note) => answer.notes.extend(note),
-                Err(error) => answer.notes.push(format!("{} is left out: {error}", entry.key())),
+                Err(error) => answer.notes.push(format!("skipped {}: {error}", entry.key())),
             },
         }
     }
     for (name, plan) in gone {
         answer.notes.push(format!(
-            "backup plan {name} is left out, because it writes to target {}",
+            "skipped backup plan {name}: it uses backup target {}",
             plan.target
         ));
     }
@@ -159,7 +157,8 @@ fn add(view: &ClusterView, entry: &Entry) -> Result<(Option<Transaction>, Option
             return Ok((
                 None,
                 Some(format!(
-                    "image {name} is not in backups, and no VM needs it. It came from {}",
+                    "skipped image {name}: images are not backed up, and no VM needs it. Its \
+                     source was {}",
                     image.source
                 )),
             ));
@@ -174,7 +173,10 @@ fn add(view: &ClusterView, entry: &Entry) -> Result<(Option<Transaction>, Option
             .spec;
             // The old cluster may still write to files that are named by path.
             let (power, what) = match spec.written_disks().next() {
-                Some(_) => (PowerWanted::Off, "stays off, because its disks are not the cluster's"),
+                Some(_) => (
+                    PowerWanted::Off,
+                    "remains stopped because its disks are not managed by the cluster",
+                ),
                 None => (old.power(), "has no disks"),
             };
             let record = new_record(view, *vm, spec, Some(old.number()))?.with_power(power)?;
@@ -183,7 +185,7 @@ fn add(view: &ClusterView, entry: &Entry) -> Result<(Option<Transaction>, Option
         Entry::User(name, _) => (write.create(entry.clone()), format!("user {name}")),
         Entry::Environment(name, _) => (write.create(entry.clone()), format!("environment {name}")),
         Entry::BackupPlan(name, _) => (write.create(entry.clone()), format!("backup plan {name}")),
-        Entry::Alerts(..) => (write.create(entry.clone()), "where alerts go".to_owned()),
+        Entry::Alerts(..) => (write.create(entry.clone()), "the alert settings".to_owned()),
         _ => return Ok((None, None)),
     };
     Ok((Some(write), Some(format!("restored: {what}"))))
@@ -217,7 +219,7 @@ fn with_network(view: &ClusterView, network: &Network) -> Result<Option<Transact
         Some(other) => Err(refused(
             Code::FailedPrecondition,
             "NETWORK_COLLIDES",
-            format!("it collides with network {}", other.name),
+            format!("conflicts with network {}", other.name),
         )),
         None => Ok(Some(
             Transaction::new()

@@ -34,9 +34,9 @@ pub fn find(view: &ClusterView, text: &str) -> Result<(ShortName, BackupTarget),
     let names: Vec<&str> = view.backup_targets.keys().map(ShortName::as_str).collect();
     let message = match (meant.next(), meant.next()) {
         (Some((name, target)), None) => return Ok((name.clone(), target.value.clone())),
-        (None, _) if names.is_empty() => "there is no backup target yet: add one first".to_owned(),
-        (None, _) => format!("there is no backup target {text}, only {}", names.join(", ")),
-        (Some(_), Some(_)) => format!("there are several backup targets: name one of {}", names.join(", ")),
+        (None, _) if names.is_empty() => "no backup target is configured: add one first".to_owned(),
+        (None, _) => format!("backup target {text} not found (available: {})", names.join(", ")),
+        (Some(_), Some(_)) => format!("multiple backup targets exist: specify one of {}", names.join(", ")),
     };
     Err(refused(Code::NotFound, "TARGET_NOT_FOUND", message))
 }
@@ -108,8 +108,10 @@ pub async fn add(
     // With its key, a target may be given again, for example with another address or other credentials.
     let check = |view: &ClusterView| match view.backup_targets.get(&name) {
         Some(known) if known.value.repository.key != repository.key => {
-            let message =
-                format!("there is a backup target {name} already: choose another name, or give its key to change it");
+            let message = format!(
+                "backup target {name} already exists: choose another name, or specify its key \
+                     to update it"
+            );
             Err(refused(Code::FailedPrecondition, "TARGET_EXISTS", message))
         }
         known => Ok(known.map(|known| known.revision)),
@@ -157,7 +159,7 @@ async fn open_or_create(host: &dyn LocalHost, repository: &Repository, has_key: 
     match opened {
         Err(ApiError::Rejected(rejection)) if rejection.reason == "WRONG_KEY" && !has_key => {
             let message = format!(
-                "there is a repository at {} already: give its key",
+                "a repository already exists at {}: specify its key",
                 repository.shown_url()
             );
             Err(refused(Code::FailedPrecondition, "WRONG_KEY", message))
@@ -175,7 +177,7 @@ pub fn confirm(view: &ClusterView, name: &str, key: &str) -> Result<Transaction,
         false => Err(refused(
             Code::FailedPrecondition,
             "WRONG_KEY",
-            "the key does not open the repository".to_owned(),
+            "wrong key for the repository".to_owned(),
         )),
     }
 }
@@ -184,9 +186,9 @@ pub fn remove(view: &ClusterView, name: &str) -> Result<Transaction, ApiError> {
     let (name, _) = find(view, name_in("name", name)?.as_str())?;
     let mut plans = view.backup_plans.iter();
     let why = match plans.find(|(_, plan)| plan.value.target == name) {
-        Some((plan, _)) => format!("plan {plan} writes to target {name}: delete the plan first"),
+        Some((plan, _)) => format!("backup target {name} is in use by backup plan {plan}: delete the plan first"),
         None if backups::is_in_use(view, &name) => {
-            format!("target {name} is in use by an operation: wait for its end")
+            format!("backup target {name} is in use by an operation: wait for it to finish")
         }
         None => return Ok(delete(view, Key::BackupTarget(name))),
     };
@@ -207,7 +209,7 @@ pub fn set_plan(view: &ClusterView, wanted: &api::BackupPlan) -> Result<Transact
     checks.require(
         time_zone.as_deref().is_none_or(|zone| utc_offset_s(zone).is_some()),
         "time_zone",
-        || format!("is {:?}, and no time zone such as Europe/Berlin", wanted.time_zone),
+        || format!("must be a time zone such as Europe/Berlin, not {:?}", wanted.time_zone),
     );
     let label = |(key, value): (&String, &String)| {
         LabelKey::new(key.as_str()).and_then(|key| Ok((key, LabelValue::new(value.as_str())?)))
@@ -224,17 +226,17 @@ pub fn set_plan(view: &ClusterView, wanted: &api::BackupPlan) -> Result<Transact
         (
             "every_s",
             wanted.every_s >= SHORTEST_S,
-            format!("is less than {SHORTEST_S} s"),
+            format!("must be at least {SHORTEST_S} s"),
         ),
         (
             "keep_last",
             keep != Keep::default(),
-            "and the other numbers are 0, so nothing would be kept".to_owned(),
+            "or another retention count must be greater than 0".to_owned(),
         ),
         (
             "at_once",
             wanted.at_once <= MOST_AT_ONCE,
-            format!("is more than {MOST_AT_ONCE}"),
+            format!("must be at most {MOST_AT_ONCE}"),
         ),
     ] {
         if !is_right {
@@ -274,7 +276,7 @@ fn find_vms(view: &ClusterView, names: &[String], checks: &mut Checks) -> BTreeM
             Some((name, vm)) => drop(found.insert(name.clone(), vm.value)),
             None => checks.refuse(
                 format!("vms[{index}]"),
-                format!("is {text}, and there is no VM of this name"),
+                format!("refers to VM {text}, which does not exist"),
             ),
         }
     }
@@ -283,7 +285,7 @@ fn find_vms(view: &ClusterView, names: &[String], checks: &mut Checks) -> BTreeM
 
 pub fn delete_plan(view: &ClusterView, name: &str) -> Result<Transaction, ApiError> {
     let name = name_in("name", name)?;
-    let message = format!("there is no backup plan {name}");
+    let message = format!("backup plan {name} not found");
     match view.backup_plans.contains_key(&name) {
         true => Ok(delete(view, Key::BackupPlan(name))),
         false => Err(refused(Code::NotFound, "PLAN_NOT_FOUND", message)),

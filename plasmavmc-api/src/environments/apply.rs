@@ -214,7 +214,7 @@ impl Run {
     }
 
     fn report(&self) {
-        let step = format!("{} of {} changes have ended", self.progress.ended(), self.changes.len());
+        let step = format!("{} of {} changes finished", self.progress.ended(), self.changes.len());
         self.running.reporter.step(step, 0);
     }
 
@@ -238,7 +238,7 @@ impl Run {
             let changes = self.changes.iter().enumerate();
             let changes = changes.filter(|(_, change)| change.work.stage() == stage);
             if has_failed {
-                let why = "nothing is deleted, because other changes have failed";
+                let why = "not deleted because other changes failed";
                 changes.for_each(|(at, _)| self.progress.tell(at, State::Skipped, why));
                 continue;
             }
@@ -249,7 +249,7 @@ impl Run {
 
     async fn change(&self, at: usize, change: &Change) {
         if let Err(failed) = self.progress.ready(&change.after).await {
-            let why = format!("{} has failed", title(&self.changes[failed]));
+            let why = format!("{} failed", title(&self.changes[failed]));
             self.progress.tell(at, State::Skipped, why);
             return;
         }

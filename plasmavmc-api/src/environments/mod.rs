@@ -125,7 +125,7 @@ pub(super) async fn planned(
 impl Api {
     fn calls_of<T>(&self, request: &Request<T>) -> Result<CallsOf, ApiError> {
         let identity = request.extensions().get::<Identity>().cloned();
-        let identity = identity.ok_or_else(|| ApiError::Internal("a call has no caller".to_owned()))?;
+        let identity = identity.ok_or_else(|| ApiError::Internal("the request has no caller identity".to_owned()))?;
         let api = self.clone();
         Ok(CallsOf { api, identity })
     }

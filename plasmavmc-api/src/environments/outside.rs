@@ -99,7 +99,8 @@ impl Outside for CallsOf {
             Ok::<_, Status>(Ran { has_succeeded, output })
         };
         let within = Duration::from_secs(within_s.into()) + ANSWERS_WITHIN;
-        let late = || Status::deadline_exceeded("the host of the VM does not say how the script ended");
+        let late =
+            || Status::deadline_exceeded("timed out waiting for the VM's host to report the result of the script");
         timeout(within, ran).await.unwrap_or_else(|_| Err(late()))
     }
 }

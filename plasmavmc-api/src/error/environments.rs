@@ -5,7 +5,7 @@ use tonic::Code;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EnvironmentError {
-    #[error("there is no environment {0}")]
+    #[error("environment {0} not found")]
     NotFound(String),
     #[error("environment {environment} is being applied by operation {operation}: wait for it, or cancel it")]
     UnderWay {
@@ -13,25 +13,25 @@ pub enum EnvironmentError {
         operation: OperationId,
     },
     /// Its operation would tell of VMs that the caller does not see.
-    #[error("somebody else applies an environment of the name {0}: wait, or choose another name")]
+    #[error("another user is applying an environment named {0}: wait, or choose another name")]
     Elsewhere(String),
-    #[error("somebody else has an environment of the name {0}: choose another name")]
+    #[error("environment {0} belongs to another user: choose another name")]
     OfOthers(String),
-    #[error("you apply {0} environments on this server already: wait for the end of one")]
+    #[error("you are already applying {0} environments on this server: wait for one to finish")]
     TooMany(usize),
-    #[error("the cluster has changed since this plan was made: look at the new plan, and apply that")]
+    #[error("the cluster has changed since this plan was created: review and apply the new plan")]
     PlanChanged,
-    #[error("{what} needs `{needs}`, which is not given: {reason}")]
+    #[error("{what} requires the option `{needs}`: {reason}")]
     Needs {
         what: String,
         needs: String,
         reason: String,
     },
-    #[error("environment {environment} is not complete: {failed}. Apply it again, and it goes on from there")]
+    #[error("environment {environment} is incomplete: {failed}. Apply it again to continue")]
     NotComplete { environment: String, failed: String },
-    #[error("the work on environment {0} was cancelled: apply it again, and it goes on from there")]
+    #[error("the operation on environment {0} was cancelled: apply the environment again to continue")]
     Cancelled(String),
-    #[error("this host has lost its session, so it changes nothing more: apply environment {0} again")]
+    #[error("this host was marked offline and cannot make further changes: apply environment {0} again")]
     Lost(String),
 }
 

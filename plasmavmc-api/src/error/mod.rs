@@ -28,48 +28,51 @@ const MESSAGE_BYTES: usize = 1024;
 const FIELDS_BYTES: usize = 4096;
 /// The domain of the reasons.
 pub const DOMAIN: &str = "plasmavmc";
-const NO_QUORUM_REMEDY: &str = "start the servers that are down, or mend the network between them; what this server \
-                                knows can be read with `stale`";
+const NO_QUORUM_REMEDY: &str = "start the servers that are down, or repair the network between them; use `stale` to read \
+     this server's last known state";
 /// When to retry a call to a server that has just started.
 const STARTS_WITHIN: Duration = Duration::from_millis(200);
 
 /// Why a call failed.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum ApiError {
-    #[error("this server belongs to no cluster: create a cluster, or join one")]
+    #[error("this server is not part of a cluster: create a cluster, or join one")]
     NotInACluster,
-    #[error("this server has just started and opens its store: try again in a moment, or ask another server")]
+    #[error("this server is still starting: try again in a moment, or use another server")]
     Starting,
     #[error("{0}")]
     Invalid(#[from] Invalid),
     #[error("{field} {problem}")]
     Field { field: String, problem: String },
-    #[error("there is no VM {0}")]
+    #[error("VM {0} not found")]
     VmNotFound(String),
-    #[error("there is no host {0}")]
+    #[error("host {0} not found")]
     HostNotFound(String),
-    #[error("there is no operation {0}; ended ones are kept for a while only")]
+    #[error("operation {0} not found; finished operations are only kept for a limited time")]
     OperationNotFound(String),
-    #[error("there is no network {0}")]
+    #[error("network {0} not found")]
     NetworkNotFound(String),
-    #[error("there is a network {0} already: update it, or choose another name")]
+    #[error("network {0} already exists: update it, or choose another name")]
     NetworkNameTaken(String),
-    #[error("VM {vm} is plugged into network {network}: plug it in elsewhere first, or delete it")]
-    NetworkInUse { network: String, vm: String },
     #[error(
-        "there is a VM {0} already: update it, delete it, or choose \
-         another name"
+        "network {network} is in use by VM {vm}: connect the VM to another network, or delete the \
+         VM first"
     )]
+    NetworkInUse { network: String, vm: String },
+    #[error("VM {0} already exists: update it, delete it, or choose another name")]
     NameTaken(String),
-    #[error("the name {0} is taken: choose another one")]
+    #[error("the name {0} is already in use: choose another one")]
     NameHidden(String),
-    #[error("vmid {0} is taken: choose another, or leave it out and one is allotted")]
+    #[error("vmid {0} is already in use: choose another, or omit it to assign one automatically")]
     VmidTaken(u32),
-    #[error("request id {0} was used for something else: use a new id for each request")]
+    #[error("request ID {0} was already used for a different request: use a new ID for each request")]
     RequestIdReused(String),
-    #[error("the VM of request {0} has been deleted since")]
+    #[error("the VM of request {0} has since been deleted")]
     RequestOutlived(String),
-    #[error("the VM is at generation {now}, not {asked}: somebody changed it; read it again, then change it")]
+    #[error(
+        "the VM was modified by another request (generation {now}, expected {asked}): reload it \
+         and try again"
+    )]
     StaleGeneration { asked: u64, now: u64 },
     #[error("{}", .0.message)]
     Rejected(Rejection),
@@ -78,66 +81,74 @@ pub enum ApiError {
     /// The refusal of the host that a call was forwarded to, with its encoded details.
     #[error("{0}")]
     Forwarded(OperationError, Bytes),
-    #[error("there is no pool {0}, or its host cannot be reached")]
+    #[error("pool {0} not found, or its host is unreachable")]
     PoolNotFound(PoolName),
-    #[error("{}: {}", .0.title(), error_of(.0).map_or("it was cancelled", |error| &error.message))]
+    #[error("{}: {}", .0.title(), error_of(.0).map_or("the operation was cancelled", |error| &error.message))]
     OperationEnded(Box<Operation>),
-    #[error("operation {operation} goes on ({step}): wait for its end")]
+    #[error("operation {operation} is still in progress ({step}): wait for it to finish")]
     StillUnderWay { operation: OperationId, step: String },
-    #[error("others changed the same thing at the same time ({tries} tries): try again")]
+    #[error("conflict with concurrent changes after {tries} attempts: try again")]
     Contended { tries: u32 },
     #[error("{0}")]
     Kv(KvError),
-    #[error("this server has not heard of the latest changes within {} ms: try again, ask another server, or ask with `stale`", .0.as_millis())]
+    #[error("this server did not catch up with the cluster within {} ms: try again, use another \
+         server, or read with `stale`", .0.as_millis())]
     Behind(Duration),
     #[error(
-        "this server has no more watches for this client, which may have {limit}: close some, or ask another server"
+        "too many watches on this server (limit per client: {limit}): close some, or use another \
+         server"
     )]
     TooManyWatches { limit: usize },
     #[error(
-        "this server has no more consoles for this client, which may have {limit}: close some, or ask another server"
+        "too many consoles on this server (limit per client: {limit}): close some, or use another \
+         server"
     )]
     TooManyConsoles { limit: usize },
-    #[error("it has no more connections to guests for this server, which may have {limit}: close some")]
+    #[error("too many connections to guests (limit per server: {limit}): close some")]
     TooManyConnections { limit: usize },
-    #[error("this server holds as many unfinished requests as it may: try again in a moment, or ask another server")]
+    #[error("too many incomplete requests on this server: try again in a moment, or use another server")]
     TooManyRequests,
-    #[error("the request was not whole within {} s: send it at once", .0.as_secs())]
+    #[error("timed out after {} s waiting for the complete request", .0.as_secs())]
     RequestLate(Duration),
     #[error(
-        "changes since revision {asked} are no longer kept: begin again without a revision, which lists everything first"
+        "changes since revision {asked} are no longer available: watch again without a revision \
+         to get the full state first"
     )]
     RevisionGone { asked: u64 },
     #[error(
-        "revision {asked} does not exist yet, the store is at {current}: resume with a revision this cluster gave out"
+        "revision {asked} does not exist yet (current revision: {current}): resume from a \
+         revision returned by this cluster"
     )]
     RevisionAhead { asked: u64, current: u64 },
-    #[error("the stream fell behind: resume from the last revision it gave")]
+    #[error("the stream fell behind: resume from the last revision received")]
     FellBehind,
-    #[error("this server is stopping: call another one, or this one in a moment")]
+    #[error("this server is stopping: use another server, or try again in a moment")]
     Stopping,
-    #[error("{0} is not served on this port: reflection lists what is, and the store is only read here")]
+    #[error(
+        "{0} is not served on this port: use reflection to list the available methods; the store \
+         is read-only here"
+    )]
     NoMethod(String),
     #[error(
-        "this server does not know itself by the name {0}, which a web page could have chosen: call it by its address, or \
-         add the name to `names` under [server] in its settings file"
+        "the host name {0} is not allowed (DNS rebinding protection): use the server's IP \
+         address, or add the name to `names` under [server] in its configuration file"
     )]
     UnknownName(String),
     #[error(
-        "the web page {0} may not call this server: only pages that it serves itself may. If this is your proxy, add its \
-         name to `names` under [server] in the settings file"
+        "cross-origin requests from {0} are not allowed. If this is your proxy, add its name to \
+         `names` under [server] in the configuration file"
     )]
     ForeignPage(String),
-    #[error("this server speaks TLS with other machines: connect with TLS, and log in")]
+    #[error("remote connections require TLS: connect with TLS and log in")]
     NotEncrypted,
     #[error(
         "you are not logged in. On a host, use sudo, or join the group plasmavmc ('sudo adduser NAME plasmavmc'). \
          Elsewhere, in a container, or with plain HTTP, log in as a user of the cluster"
     )]
     NotLoggedIn,
-    #[error("this login is not one of the cluster, or no longer: ask an admin for a new one")]
+    #[error("this login is invalid or has been revoked: ask an admin for a new one")]
     LoginRefused,
-    #[error("this invitation is for a host that joins the cluster: ask an admin for the invitation of a user")]
+    #[error("this invitation is for joining a host to the cluster: ask an admin for a user invitation")]
     LoginOfHost,
     #[error("this login has expired: ask an admin for a new one")]
     LoginExpired,
@@ -146,24 +157,27 @@ pub enum ApiError {
     #[error("{0}")]
     AlertNotSent(String),
     #[error(
-        "{who} may not do this: it needs the role {needed}, and {who} has {role}. {}",
+        "permission denied: the role {needed} is required, but {who} has the role {role}. {}",
         way_to(*needed, who)
     )]
     RoleTooLow { who: String, role: Role, needed: Role },
-    #[error("only an admin may {0}: ask one, or call as root on a host")]
+    #[error("only an admin can {0}: ask an admin, or run this as root on a host")]
     NeedsAdmin(String),
-    #[error("only users who see all VMs may {0}: ask an admin")]
+    #[error("only users with access to all VMs can {0}: ask an admin")]
     NeedsFullView(&'static str),
-    #[error("there is no user {0}")]
+    #[error("user {0} not found")]
     UserNotFound(String),
-    #[error("there is a user {0} already: choose another name, or remove that one first")]
+    #[error("user {0} already exists: choose another name, or remove that user first")]
     UserNameTaken(String),
-    #[error("{name} cannot be the name of this image, because {what}: choose another name, or replace the image")]
+    #[error(
+        "cannot use the image name {name} because {what}: choose another name, or replace the \
+         image"
+    )]
     ImageNameTaken { name: String, what: &'static str },
-    #[error("there is no image {0}")]
+    #[error("image {0} not found")]
     ImageNotFound(String),
     #[error(
-        "no publisher of image {name} is known: an image outside the catalogue needs a URL or a file{}",
+        "image {name} is not in the catalogue: specify a URL or a file{}",
         did_you_mean(.nearest)
     )]
     NoOffer { name: String, nearest: Vec<String> },
@@ -179,75 +193,78 @@ pub enum ApiError {
         reason: &'static str,
         message: String,
     },
-    #[error("pool {pool} is not on this host: send the file to host {host}")]
+    #[error("pool {pool} is not on this host: upload the file to host {host}")]
     PoolElsewhere { pool: String, host: String },
-    #[error("there is no volume {volume}{}", but_for(.silent))]
+    #[error("volume {volume} not found{}", but_for(.silent))]
     VolumeNotFound { volume: String, silent: Vec<String> },
-    #[error("{volume} is not deleted: {why}")]
+    #[error("cannot delete {volume}: {why}")]
     VolumeStays { volume: Volume, code: Code, why: String },
-    #[error("this host is a witness, which only votes: ask another server")]
+    #[error("this host is a witness and only votes: use another server")]
     Witness,
     #[error("{0}")]
     Environment(#[from] EnvironmentError),
     /// As another server of the cluster answered, or as a client broke off.
     #[error("{message}")]
     Elsewhere { code: Code, message: String },
-    #[error("VM {vm} has no console now: {why}")]
+    #[error("the console of VM {vm} is unavailable right now: {why}")]
     NoConsole { vm: String, why: String },
-    #[error("VM {vm} cannot be reached now: {why}")]
+    #[error("cannot connect to VM {vm} right now: {why}")]
     NoConnection { vm: String, why: String },
-    #[error("the guest of VM {vm} reports nothing now: {why}")]
+    #[error("no guest metrics are available for VM {vm}: {why}")]
     NoTelemetry { vm: String, why: String },
-    #[error("the host {host} of this VM cannot be reached: {why}")]
+    #[error("host {host} of this VM cannot be reached: {why}")]
     HostUnreachable { host: String, why: String },
-    #[error("this host cannot store the new key of the cluster: {0}")]
+    #[error("failed to store the new cluster key on this host: {0}")]
     CannotStoreKey(String),
-    #[error("host {0} was removed from the cluster: its certificate is worth nothing any more")]
+    #[error("host {0} was removed from the cluster: its certificate is no longer accepted")]
     HostRemoved(HostId),
     #[error("{0}")]
     Token(TokenError),
     #[error("{0}")]
     Cluster(ClusterError),
-    #[error("{0}: this is a mistake in the program, please report it")]
+    #[error("{0}: this is a bug, please report it")]
     Internal(String),
 }
 
 /// Why a join token is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    #[error("the invitation is not one of this cluster, or no longer: create a new join token")]
+    #[error("the invitation is not valid for this cluster: create a new join token")]
     Unknown,
-    #[error("this invitation is for a person who logs in: a host needs a join token")]
+    #[error("this invitation is for a user login: a host needs a join token")]
     OfUser,
     #[error("the invitation has expired: create a new join token")]
     Expired,
-    #[error("the invitation has been used up: create a new join token")]
+    #[error("the invitation has no uses left: create a new join token")]
     UsedUp,
 }
 
 /// Why founding, joining or changing a cluster fails.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ClusterError {
-    #[error("this server belongs to a cluster already ({0}); a directory belongs to one cluster for good")]
+    #[error(
+        "this server is already part of a cluster ({0}); its data directory cannot be used for \
+         a different cluster"
+    )]
     AlreadyMember(String),
-    #[error("this server is just founding or joining a cluster: wait for the end of that")]
+    #[error("this server is already creating or joining a cluster: wait for it to finish")]
     UnderWay,
-    #[error("the cluster has a host {name} already ({host}): start this server with another --name")]
+    #[error("host {name} already exists in the cluster ({host}): start this server with another --name")]
     HostNameTaken { name: String, host: HostId },
     #[error(
-        "this machine says that it is host {host} ({id}), which belongs to the cluster already. If its disk is a copy of \
-         that host's, let it join with an empty directory. If it is that host and has lost its store, first remove \
-          it from the cluster as dead"
+        "this host has the same ID as host {host} ({id}), which is already in the cluster. If its \
+         disk was cloned from that host, join with an empty data directory. If it is the same \
+         host and has lost its store, first remove it from the cluster as dead"
     )]
     HostIdTaken { host: String, id: HostId },
     #[error(
-        "{address} is the address of host {host}: give this server another one, or, if {host} is gone for good, \
-         remove it from the cluster as dead"
+        "address {address} is already in use by host {host}: use another address, or, if {host} \
+         is permanently lost, remove it from the cluster as dead"
     )]
     HostAddressTaken { address: String, host: String },
     #[error("{reason}")]
     CannotJoin { reason: String },
-    #[error("the cluster cannot be founded: {reason}")]
+    #[error("failed to create the cluster: {reason}")]
     CannotFound { reason: String },
     #[error("host {host} has VMs ({vms}): {remedy}")]
     HostHasVms {
@@ -255,45 +272,59 @@ pub enum ClusterError {
         vms: String,
         remedy: &'static str,
     },
-    #[error("host {host} is alive: stop its server first, so that it does not go on as if it belonged here")]
+    #[error("host {host} is online: stop its server before removing it from the cluster")]
     HostAlive { host: String },
-    #[error("host {host} is silent: say that it will never come back (`dead`), or bring it back first")]
+    #[error(
+        "host {host} is unreachable: bring it back online first, or confirm that it is \
+         permanently lost (`dead`)"
+    )]
     HostSilent { host: String },
-    #[error("host {host} is the one that answers: ask another server of the cluster to remove it")]
+    #[error("host {host} cannot remove itself: send the request to another server of the cluster")]
     HostIsMe { host: String },
-    #[error("a witness cannot found a cluster: it runs no VMs; begin on a host that does, and let the witness join it")]
+    #[error(
+        "a witness cannot create a cluster: create the cluster on a host that runs VMs, then join \
+         the witness to it"
+    )]
     WitnessFounds,
-    #[error("the cluster has {voters} voters, as many as are good: a witness would not vote, so it is of no use")]
+    #[error(
+        "cannot add a witness: the cluster already has the maximum of {voters} voters, so the \
+         witness would not vote"
+    )]
     WitnessWithoutVote { voters: usize },
-    #[error("{host} is a witness: it runs no VMs, so that there is nothing to drain; just stop its server")]
+    #[error("{host} is a witness and has no VMs to drain: stop its server instead")]
     HostIsWitness { host: String },
     #[error(
-        "host {host} has no open session: there is nothing to prepare. What ran on it is treated as after a failure"
+        "cannot prepare a shutdown: host {host} is offline. Its VMs are handled as after a host \
+         failure"
     )]
     HostIsNotHere { host: String },
     #[error(
-        "host {host} was lost when the cluster was recovered: see that it runs no VMs, remove it from the cluster \
-         as dead, and let it join with an empty directory"
+        "host {host} was lost when the cluster was recovered: make sure that it runs no VMs, \
+         remove it from the cluster as dead, and rejoin it with an empty data directory"
     )]
     HostUnconfirmed { host: String },
     #[error(
-        "host {host} runs a version that does not say under which timings it sends heartbeats: upgrade its server first, then \
-         change them"
+        "host {host} runs a version that does not report its heartbeat timings: upgrade its \
+         server before changing the timings"
     )]
     HostSaysNoTimings { host: String },
-    #[error("the members of the store cannot be changed: {reason}")]
+    #[error("failed to change the cluster membership: {reason}")]
     Membership { reason: String },
     #[error(
-        "every host has to take the new key of the cluster, and some do not: {hosts}. Start them, or remove them from the cluster as dead; then rotate the CA again. Until then the old key \
-         stays valid"
+        "these hosts have not received the new cluster key: {hosts}. Start them, or remove them \
+         from the cluster as dead; then rotate the CA again. Until then the old key stays valid"
     )]
     KeyNotTaken { hosts: String },
     #[error(
-        "these hosts have the new key of the cluster and do not use it yet: {hosts}. Start them, or remove them from the cluster as dead; then rotate the CA again. Until then the old key \
+        "these hosts have the new cluster key but do not use it yet: {hosts}. Start them, or \
+         remove them from the cluster as dead; then rotate the CA again. Until then the old key \
          is accepted as well"
     )]
     OldKeyInUse { hosts: String },
-    #[error("the key of the cluster is being replaced: try again in a minute. If this stays so, rotate the CA again")]
+    #[error(
+        "cluster key rotation is in progress: try again in a minute. If this persists, rotate the \
+         CA again"
+    )]
     KeyChangeUnderWay,
 }
 
@@ -339,7 +370,7 @@ impl ClusterError {
 /// How somebody gets to do what needs this role. Nobody has to become an admin for a single call.
 fn way_to(role: Role, who: &str) -> String {
     match role {
-        Role::Admin => "Ask an admin, or call as root on a host".to_owned(),
+        Role::Admin => "Ask an admin, or run this as root on a host".to_owned(),
         role => format!("An admin can add {who} again with the role {role}"),
     }
 }
@@ -356,7 +387,7 @@ fn but_for(silent: &[String]) -> String {
     match silent {
         [] => String::new(),
         silent => format!(
-            " on the hosts that answer, but others may have it ({})",
+            " on the reachable hosts, but it might exist on others ({})",
             silent.join("; ")
         ),
     }
@@ -522,13 +553,13 @@ fn code_of(number: u32) -> Code {
 /// Why a browser is not logged in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BrowserError {
-    #[error("your login has ended: log in again")]
+    #[error("your login is no longer valid: log in again")]
     Ended,
-    #[error("this link was used already, or has expired: create a new link")]
+    #[error("this link has expired or was already used: create a new link")]
     LinkRefused,
-    #[error("the name or the password is wrong")]
+    #[error("incorrect user name or password")]
     WrongPassword,
-    #[error("too many wrong passwords, from your address or for this user: try again in a minute")]
+    #[error("too many failed login attempts from your address or for this user: try again in a minute")]
     TooManyPasswords,
 }
 
@@ -546,7 +577,7 @@ impl BrowserError {
 impl From<ApiError> for Status {
     fn from(error: ApiError) -> Self {
         if matches!(error, ApiError::Internal(_)) {
-            tracing::error!(%error, "a call failed that should not have");
+            tracing::error!(%error, "request failed with an internal error");
         }
         let (code, reason) = error.row();
         if let ApiError::Forwarded(refusal, details) = &error {

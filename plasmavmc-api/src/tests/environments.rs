@@ -220,7 +220,7 @@ async fn what_is_declared_is_created_once_and_then_nothing_is_written() {
         forget(backend, "shop").await,
         Code::NotFound,
         "ENVIRONMENT_NOT_FOUND",
-        "there is no environment",
+        "not found",
     );
 }
 
@@ -345,14 +345,19 @@ async fn a_disk_is_replaced_only_if_the_vm_is_named_and_the_vm_keeps_its_address
     let refused = plan(backend, &shop([with_other_image])).await.unwrap();
     assert_eq!(refused.changes[0].needs, "rebuild");
     let reason = &refused.changes[0].reason;
-    assert!(reason.contains("was made from debian-12"), "{reason}");
+    assert!(reason.contains("was already created from debian-12"), "{reason}");
 
     let mut request = shop([with_disk(4096), other]);
     let refused = plan(backend, &request).await.unwrap();
     assert_eq!(words(&refused), ["rebuild vm web", "update vm other"]);
     assert_eq!(refused.changes[0].needs, "rebuild");
     let asked = begun(backend, &Arc::default(), &request).await.map(drop);
-    check(asked, Code::FailedPrecondition, "CHANGE_NEEDS_FLAG", "disks only grow");
+    check(
+        asked,
+        Code::FailedPrecondition,
+        "CHANGE_NEEDS_FLAG",
+        "disks cannot shrink",
+    );
 
     request.rebuild = vec!["web".to_owned()];
     let host = async {
@@ -426,7 +431,12 @@ async fn a_plan_that_cannot_be_carried_out_is_refused_as_a_whole() {
         digest: shown.digest,
     };
     let refused = apply(backend.clone(), &caller, Arc::new(Guests::default()), other).await;
-    check(refused.map(drop), Code::Aborted, "PLAN_CHANGED", "look at the new plan");
+    check(
+        refused.map(drop),
+        Code::Aborted,
+        "PLAN_CHANGED",
+        "review and apply the new plan",
+    );
     assert!(
         cluster
             .cache
@@ -493,7 +503,7 @@ async fn scripts_run_in_order_until_they_succeed_and_then_no_more() {
     let heard = applied(backend, &guests, &mended).await;
     assert_eq!(words(&heard.plan), ["run script web/site"]);
     assert_eq!(ran(), ["look"]);
-    assert_eq!(heard.last[0].1, "not needed: check succeeds");
+    assert_eq!(heard.last[0].1, "not needed: check passed");
     // What it checked before proves nothing about the new text, and another check is a change as well.
     for (run, look) in [("copy more", "look"), ("copy more", "look again")] {
         let changed = with(vec![script("site", run, look)]);
@@ -508,7 +518,7 @@ async fn scripts_run_in_order_until_they_succeed_and_then_no_more() {
     super::done(&cluster, "web", OperationKind::Stop { force: true }).await;
     let again = with(vec![script("packages", "install all", "")]);
     let heard = applied(backend, &guests, &again).await;
-    assert!(heard.end.unwrap_err().message().contains("VM web is off"));
+    assert!(heard.end.unwrap_err().message().contains("VM web is stopped"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -553,7 +563,7 @@ async fn one_environment_is_applied_once_at_a_time_and_can_be_cancelled() {
     check(second, Code::Aborted, "UNDER_WAY", &remedy);
     let bob = bob(&cluster, Amounts::default()).await;
     let third = begun(&bob, &Arc::default(), &shop([off("his")])).await.map(drop);
-    check(third, Code::Aborted, "UNDER_WAY", "somebody else");
+    check(third, Code::Aborted, "UNDER_WAY", "another user is applying");
     let cancelled = operations::cancel(backend, &operation).await.unwrap();
     assert_eq!(cancelled.state(), api::operation::State::Cancelled);
     let last = answers.collect::<Vec<_>>().await.pop().unwrap();
@@ -573,7 +583,7 @@ async fn a_limited_user_applies_to_own_vms_only() {
     assert!(list(&bob).await.unwrap().environments.is_empty());
 
     let blocking = begun(&bob, &Arc::default(), &shop([off("his")])).await.map(drop);
-    check(blocking, Code::AlreadyExists, "NAME_TAKEN", "has an environment");
+    check(blocking, Code::AlreadyExists, "NAME_TAKEN", "belongs to another user");
 
     let mut his = off("his");
     his.labels.insert("owner".to_owned(), "bob".to_owned());
@@ -618,7 +628,12 @@ async fn a_limited_user_takes_few_turns_and_passes_no_vm_off_as_that_of_an_admin
         .until("created", |view| (view.vms.len() == 5).then_some(()))
         .await;
     let takeover = plan(&cluster.backend, &shop([small("web0")])).await;
-    check(takeover, Code::InvalidArgument, "INVALID_ARGUMENT", "a VM of user bob");
+    check(
+        takeover,
+        Code::InvalidArgument,
+        "INVALID_ARGUMENT",
+        "belongs to user bob",
+    );
 }
 
 #[tokio::test(start_paused = true)]

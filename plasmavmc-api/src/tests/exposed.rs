@@ -48,7 +48,7 @@ async fn a_port_leads_to_one_vm_until_that_gives_it_up() {
     create_network(backend, private("blue", "")).await.unwrap();
     create_exposing(backend, "web", 8080).await.unwrap();
     let taken = create_exposing(backend, "db", 8080).await;
-    let says = "is 8080, which VM web has";
+    let says = "is 8080, which is already used by VM web";
     check(taken, Code::InvalidArgument, "INVALID_ARGUMENT", says);
 
     create_exposing(backend, "db", 8081).await.unwrap();

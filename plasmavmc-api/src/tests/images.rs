@@ -47,7 +47,7 @@ async fn a_disk_is_a_clone_of_the_image_that_it_names() {
         unknown,
         Code::InvalidArgument,
         "INVALID_ARGUMENT",
-        "there are: debian-12",
+        "available: debian-12",
     );
     check_fields(create("debian-12", 1024).await, &["disks[0].size_mb"]);
     let spec = create("debian-12", 0).await.unwrap().spec.unwrap();
@@ -87,7 +87,7 @@ async fn a_drive_keeps_the_iso_image_that_it_names_until_it_names_another() {
     };
     let swapped = create("win11", "debian-12").await;
     check_fields(swapped.clone(), &["cdroms[0].iso", "disks[0].image"]);
-    for remedy in ["make a disk from it", "put it into a CD-ROM drive"] {
+    for remedy in ["create a disk from it", "insert it into a CD-ROM drive"] {
         check(swapped.clone(), Code::InvalidArgument, "INVALID_ARGUMENT", remedy);
     }
     let unknown = create("", "win10").await;
@@ -95,7 +95,7 @@ async fn a_drive_keeps_the_iso_image_that_it_names_until_it_names_another() {
         unknown,
         Code::InvalidArgument,
         "INVALID_ARGUMENT",
-        "there are: drivers, win11",
+        "available: drivers, win11",
     );
 
     let file = |vm: api::Vm| {

@@ -80,7 +80,7 @@ async fn vms_of_others_do_not_exist_for_a_limited_user() {
     for id in [other.name, other.id, other.vmid.to_string()] {
         let request = api::GetVmRequest { id, stale: false };
         let found = read::get(&bob, request).await;
-        check(found, Code::NotFound, "VM_NOT_FOUND", "there is no VM");
+        check(found, Code::NotFound, "VM_NOT_FOUND", "not found");
     }
     let listed = read::list(&bob, Default::default()).await.unwrap().vms;
     let names: BTreeSet<&str> = listed.iter().map(|vm| vm.name.as_str()).collect();
@@ -110,7 +110,12 @@ async fn a_limited_user_keeps_the_label_and_does_not_hear_who_has_a_name() {
     let bob = bob(&cluster, Amounts::default()).await;
     made(&cluster, "other").await;
     let taken = made_by(&bob, "other").await;
-    check(taken, Code::AlreadyExists, "NAME_TAKEN", "is taken: choose another one");
+    check(
+        taken,
+        Code::AlreadyExists,
+        "NAME_TAKEN",
+        "is already in use: choose another one",
+    );
     made_by(&bob, "his").await.unwrap();
     for spec in [api::VmSpec::default(), owned("alice")] {
         check_fields(change_as(&bob, "his", "labels", spec).await, &["labels.owner"]);
@@ -241,7 +246,7 @@ async fn calls_at_the_same_time_do_not_exceed_a_quota_together() {
     let (made, refused): (Vec<_>, Vec<_>) = answers.into_iter().partition(Result::is_ok);
     assert_eq!((made.len(), refused.len()), (3, 4));
     for refused in refused {
-        let remedy = "at most 3, 3 in use, 1 more asked for";
+        let remedy = "limit 3, 3 in use, 1 more requested";
         check(refused, Code::ResourceExhausted, "QUOTA_EXCEEDED", remedy);
     }
     let name = &made[0].as_ref().unwrap().name;
@@ -252,7 +257,7 @@ async fn calls_at_the_same_time_do_not_exceed_a_quota_together() {
         };
         change_as(&bob, name, "memory_mb", spec)
     };
-    let remedy = "at most 256 MB, 192 MB in use, 65 MB more asked for";
+    let remedy = "limit 256 MB, 192 MB in use, 65 MB more requested";
     check(grow(129).await, Code::ResourceExhausted, "QUOTA_EXCEEDED", remedy);
     grow(128).await.unwrap();
 }
@@ -284,7 +289,7 @@ async fn a_limited_user_makes_no_rule_about_a_vm_of_somebody_else() {
         refused,
         Code::InvalidArgument,
         "INVALID_ARGUMENT",
-        "there is no such VM",
+        "which does not exist",
     );
     // The rule of an admin does not keep him from changing his VM.
     change(&cluster, "his", &["affinity"], apart).await.unwrap();
@@ -312,7 +317,7 @@ async fn a_limited_user_reads_images_and_no_other_files_of_a_pool() {
         with_disk(file).await,
         Code::PermissionDenied,
         "NEEDS_FULL_VIEW",
-        "no image of the cluster",
+        "not a cluster image",
     );
     with_disk(super::images::made_from("debian-12", 0)).await.unwrap();
 }

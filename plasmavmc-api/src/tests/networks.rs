@@ -60,14 +60,14 @@ async fn a_network_is_there_as_long_as_a_vm_names_it() {
         misspelt,
         Code::InvalidArgument,
         "INVALID_ARGUMENT",
-        "names no host of the cluster",
+        "refers to a host that does not exist",
     );
     assert_eq!(update(backend, changed("h1", "")).await.unwrap().bridges.len(), 0);
     let networks = list(backend, false).await.unwrap().networks;
     assert_eq!((networks.len(), networks[0].bridge.as_str()), (1, "br1"));
 
     let misspelt = create::create(backend, plugged("web", "land", ""), patient()).await;
-    let says = "names network 'land', which is not there; there are: lan";
+    let says = "refers to network 'land', which does not exist; available: lan";
     check(misspelt, Code::InvalidArgument, "INVALID_ARGUMENT", says);
     create::create(backend, plugged("web", "lan", ""), patient())
         .await
@@ -77,7 +77,7 @@ async fn a_network_is_there_as_long_as_a_vm_names_it() {
         used,
         Code::FailedPrecondition,
         "NETWORK_IN_USE",
-        "VM web is plugged into network lan",
+        "network lan is in use by VM web",
     );
     let none = api::UpdateVmRequest {
         id: "web".to_owned(),
@@ -93,7 +93,7 @@ async fn a_network_is_there_as_long_as_a_vm_names_it() {
         delete(backend, "lan").await,
         Code::NotFound,
         "NETWORK_NOT_FOUND",
-        "there is no network",
+        "not found",
     );
 }
 

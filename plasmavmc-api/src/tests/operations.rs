@@ -17,7 +17,12 @@ async fn who_waits_too_long_is_told_what_goes_on() {
     let began = tokio::time::Instant::now();
     let waited = create::create(&cluster.backend, request, Caller::within(Duration::from_secs(3))).await;
     assert!(began.elapsed() <= Duration::from_secs(3));
-    check(waited, Code::DeadlineExceeded, "STILL_UNDER_WAY", "wait for its end");
+    check(
+        waited,
+        Code::DeadlineExceeded,
+        "STILL_UNDER_WAY",
+        "wait for it to finish",
+    );
     let open = operations::list(&cluster.backend, Default::default())
         .await
         .unwrap()
@@ -66,7 +71,7 @@ async fn a_vm_whose_creation_is_called_off_does_not_start_later() {
     let vm = create::create(&cluster.backend, huge, patient()).await.unwrap();
     let cancelled = operations::cancel(&cluster.backend, &vm.operation).await.unwrap();
     assert_eq!(cancelled.state(), api::operation::State::Cancelled);
-    for words in ["stays switched off", "until you start it"] {
+    for words in ["stays stopped", "until you start it"] {
         assert!(cancelled.step.contains(words), "{}", cancelled.step);
     }
     let request = api::GetVmRequest {

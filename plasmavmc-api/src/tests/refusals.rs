@@ -73,7 +73,7 @@ async fn what_is_taken_is_refused_and_the_rest_of_it_undone() {
         create(&cluster, numbered).await,
         Code::AlreadyExists,
         "VMID_TAKEN",
-        "leave it out",
+        "omit it",
     );
     let asked = |request_id: &str, memory_mb| api::CreateVmRequest {
         request_id: request_id.to_owned(),
@@ -85,7 +85,7 @@ async fn what_is_taken_is_refused_and_the_rest_of_it_undone() {
         create(&cluster, asked("r1", 65)).await,
         Code::AlreadyExists,
         "REQUEST_ID_REUSED",
-        "use a new id",
+        "use a new ID",
     );
     cluster.cache.read(|view| {
         let numbers = (
@@ -106,26 +106,31 @@ async fn who_is_not_there_is_told_where_to_look() {
         read::get(&cluster.backend, api::GetVmRequest { id, stale: false })
     };
     for id in ["nobody", "4711", NOBODY] {
-        check(get(id).await, Code::NotFound, "VM_NOT_FOUND", "there is no VM");
+        check(get(id).await, Code::NotFound, "VM_NOT_FOUND", "not found");
         check(
             order(&cluster, id, STOP).await,
             Code::NotFound,
             "VM_NOT_FOUND",
-            "there is no VM",
+            "not found",
         );
     }
     for id in ["", "No Name", "0", "99999999999999999999"] {
-        check(get(id).await, Code::InvalidArgument, "INVALID_ARGUMENT", "names no VM");
+        check(
+            get(id).await,
+            Code::InvalidArgument,
+            "INVALID_ARGUMENT",
+            "must be a VM name or ID",
+        );
         check(
             order(&cluster, id, STOP).await,
             Code::InvalidArgument,
             "INVALID_ARGUMENT",
-            "names no VM",
+            "must be a VM name or ID",
         );
     }
     for host in ["h9", NOBODY] {
         let drained = hosts::set_mode(&cluster.backend, host, HostMode::Draining, 0).await;
-        check(drained, Code::NotFound, "HOST_NOT_FOUND", "there is no host");
+        check(drained, Code::NotFound, "HOST_NOT_FOUND", "not found");
         let listed = api::ListVmsRequest {
             host: host.to_owned(),
             ..Default::default()
@@ -134,7 +139,7 @@ async fn who_is_not_there_is_told_where_to_look() {
             read::list(&cluster.backend, listed).await,
             Code::NotFound,
             "HOST_NOT_FOUND",
-            "there is no host",
+            "not found",
         );
     }
     check_fields(hosts::get(&cluster.backend, "").await, &["id"]);
@@ -143,7 +148,12 @@ async fn who_is_not_there_is_told_where_to_look() {
         operations::get(&cluster.backend, NOBODY).await,
         operations::cancel(&cluster.backend, NOBODY).await,
     ] {
-        check(answered, Code::NotFound, "OPERATION_NOT_FOUND", "kept for a while");
+        check(
+            answered,
+            Code::NotFound,
+            "OPERATION_NOT_FOUND",
+            "kept for a limited time",
+        );
     }
     let explained = read::explain(
         &cluster.backend,
@@ -151,7 +161,7 @@ async fn who_is_not_there_is_told_where_to_look() {
             id: "nobody".to_owned(),
         },
     );
-    check(explained.await, Code::NotFound, "VM_NOT_FOUND", "there is no VM");
+    check(explained.await, Code::NotFound, "VM_NOT_FOUND", "not found");
 }
 
 #[tokio::test(start_paused = true)]
@@ -199,7 +209,7 @@ async fn what_makes_no_sense_in_a_state_is_refused_with_what_to_do_first() {
         delete(&cluster, "on", false, 0).await,
         refused,
         "VM_RUNNING",
-        "delete it with force",
+        "force-delete it",
     );
     done(&cluster, "on", OperationKind::Pause).await;
     check(
@@ -286,12 +296,12 @@ async fn an_old_generation_is_refused_with_the_one_there_is() {
     let status = Status::from(refused.clone().unwrap_err());
     let facts = status.get_error_details().error_info().unwrap().metadata.clone();
     assert_eq!(facts.get("generation"), Some(&changed.generation.to_string()));
-    check(refused, Code::Aborted, "STALE_GENERATION", "read it again");
+    check(refused, Code::Aborted, "STALE_GENERATION", "reload it");
     check(
         delete(&cluster, "web", false, vm.generation).await,
         Code::Aborted,
         "STALE_GENERATION",
-        "read it again",
+        "reload it",
     );
     delete(&cluster, "web", false, changed.generation).await.unwrap();
 }
@@ -349,7 +359,7 @@ async fn without_room_the_caller_is_told_what_every_host_lacks() {
         .await
         .unwrap();
     assert_eq!(explained.hosts.iter().filter(|host| host.fits).count(), 0);
-    assert!(explained.summary.contains("no host fits"), "{}", explained.summary);
+    assert!(explained.summary.contains("no suitable host"), "{}", explained.summary);
     // A caller that waits for it gets the error that it can never start.
     let start = Order::new("huge".to_owned(), OperationKind::Start, true, 0);
     let waits = act(&cluster.backend, start, anonymous(), patient());
@@ -362,7 +372,7 @@ async fn without_room_the_caller_is_told_what_every_host_lacks() {
         delete(&cluster, "huge", false, 0).await.unwrap()
     };
     let (waited, _) = tokio::join!(waits, deletes);
-    check(waited, Code::Aborted, "VM_DELETED", "deleted meanwhile");
+    check(waited, Code::Aborted, "VM_DELETED", "deleted during the operation");
     cluster.until("gone", |view| (view.vms.len() == 2).then_some(())).await;
 }
 
@@ -378,7 +388,7 @@ async fn what_no_host_could_ever_run_is_refused_at_once() {
         refused,
         Code::InvalidArgument,
         "INVALID_ARGUMENT",
-        "no host takes more than 32",
+        "no host has capacity for more than 32",
     );
     made(&cluster, "web").await;
     let larger = api::UpdateVmRequest {

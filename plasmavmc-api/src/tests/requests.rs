@@ -82,7 +82,7 @@ async fn a_repeated_create_is_answered_whatever_became_of_what_it_named() {
     delete(&cluster, "web", false, 0).await.unwrap();
     cluster.until("gone", |view| view.vms.is_empty().then_some(())).await;
     let outlived = create::create(&cluster.backend, request(), patient()).await;
-    check(outlived, Code::NotFound, "VM_NOT_FOUND", "has been deleted since");
+    check(outlived, Code::NotFound, "VM_NOT_FOUND", "has since been deleted");
 }
 
 #[tokio::test(start_paused = true)]
@@ -103,7 +103,7 @@ async fn an_order_is_begun_once() {
         ask(STOP, 1).await,
         Code::AlreadyExists,
         "REQUEST_ID_REUSED",
-        "use a new id",
+        "use a new ID",
     );
     assert_eq!(cluster.cache.read(|view| view.operations.len()), 2);
 }
@@ -132,6 +132,6 @@ async fn an_update_that_changed_nothing_is_not_made_later() {
         update(change(256, "r1")).await,
         Code::AlreadyExists,
         "REQUEST_ID_REUSED",
-        "use a new id",
+        "use a new ID",
     );
 }

@@ -27,7 +27,7 @@ fn troubles() -> Vec<(KvError, Code, &'static str, &'static str)> {
             KvError::Unavailable { reason: reason() },
             Code::Unavailable,
             "STORE_UNAVAILABLE",
-            "does not serve",
+            "member is unavailable",
         ),
         (
             KvError::Timeout {
@@ -42,19 +42,19 @@ fn troubles() -> Vec<(KvError, Code, &'static str, &'static str)> {
             KvError::DiskFull { reason: reason() },
             Code::ResourceExhausted,
             "DISK_FULL",
-            "make room",
+            "free up space",
         ),
         (
             KvError::Overloaded { limit: 9 },
             Code::ResourceExhausted,
             "OVERLOADED",
-            "slow down",
+            "try again later",
         ),
         (
             KvError::ValueTooLarge { bytes: 9, limit: 8 },
             Code::InvalidArgument,
             "TOO_LARGE",
-            "at most 8",
+            "limit: 8",
         ),
     ]
 }
@@ -160,12 +160,17 @@ async fn a_lost_answer_is_looked_for() {
 
     (0..6).for_each(|_| cluster.link.next(Fault::Lost));
     let lost = create::create(&cluster.backend, small("db"), patient()).await;
-    check(lost, Code::Unknown, "OUTCOME_UNKNOWN", "read before you try again");
+    check(
+        lost,
+        Code::Unknown,
+        "OUTCOME_UNKNOWN",
+        "check the current state before retrying",
+    );
     check(
         order(&cluster, "web", OperationKind::Start).await,
         Code::Unknown,
         "OUTCOME_UNKNOWN",
-        "read before",
+        "check the current state",
     );
     assert_eq!(
         cluster

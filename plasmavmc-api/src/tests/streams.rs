@@ -34,40 +34,40 @@ async fn streams_begin_where_there_is_something() {
         vms(ahead, "").await,
         Code::OutOfRange,
         "REVISION_AHEAD",
-        "this cluster gave out",
+        "returned by this cluster",
     );
     check(
         events(ahead, "", "").await,
         Code::OutOfRange,
         "REVISION_AHEAD",
-        "this cluster gave out",
+        "returned by this cluster",
     );
-    check(vms(0, "nobody").await, Code::NotFound, "VM_NOT_FOUND", "there is no VM");
+    check(vms(0, "nobody").await, Code::NotFound, "VM_NOT_FOUND", "not found");
     check(
         events(0, "nobody", "").await,
         Code::NotFound,
         "VM_NOT_FOUND",
-        "there is no VM",
+        "not found",
     );
     check(
         events(0, "", "nobody").await,
         Code::NotFound,
         "HOST_NOT_FOUND",
-        "there is no host",
+        "not found",
     );
     check(
         operations::watch(cluster.backend.clone(), NOBODY).await,
         Code::NotFound,
         "OPERATION_NOT_FOUND",
-        "a while",
+        "a limited time",
     );
     cluster.store.compact(now).unwrap();
-    check(vms(1, "").await, Code::OutOfRange, "REVISION_COMPACTED", "begin again");
+    check(vms(1, "").await, Code::OutOfRange, "REVISION_COMPACTED", "watch again");
     check(
         events(1, "", "").await,
         Code::OutOfRange,
         "REVISION_COMPACTED",
-        "begin again",
+        "watch again",
     );
 }
 

@@ -29,7 +29,7 @@ async fn a_pool_and_a_network_that_no_host_has_are_refused_with_those_there_are(
     };
     let misspelt = create("defalt").await;
     check_fields(misspelt.clone(), &["disks[0].location"]);
-    let says = "names pool 'defalt', which no host has; there are: default";
+    let says = "refers to pool 'defalt', which does not exist on any host; available: default";
     check(misspelt, Code::InvalidArgument, "INVALID_ARGUMENT", says);
     create("default").await.unwrap();
 

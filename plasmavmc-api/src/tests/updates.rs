@@ -201,12 +201,7 @@ async fn a_name_is_changed_with_all_that_knows_it() {
     let renamed = change(&cluster, "web", &["name"], named("www")).await.unwrap();
     assert_eq!((renamed.id, renamed.vmid), (web.id.clone(), web.vmid));
     let get = |id: String| read::get(&cluster.backend, api::GetVmRequest { id, stale: false });
-    check(
-        get("web".to_owned()).await,
-        Code::NotFound,
-        "VM_NOT_FOUND",
-        "there is no VM",
-    );
+    check(get("web".to_owned()).await, Code::NotFound, "VM_NOT_FOUND", "not found");
     for id in ["www".to_owned(), web.vmid.to_string(), web.id.clone()] {
         assert_eq!(get(id).await.unwrap().id, web.id);
     }
@@ -234,7 +229,7 @@ async fn of_many_that_change_one_generation_one_does() {
     let (done, refused): (Vec<_>, Vec<_>) = answers.into_iter().partition(Result::is_ok);
     assert_eq!(done.len(), 1);
     for refused in refused {
-        check(refused, Code::Aborted, "STALE_GENERATION", "read it again");
+        check(refused, Code::Aborted, "STALE_GENERATION", "reload it");
     }
 }
 
@@ -330,7 +325,7 @@ async fn a_shutdown_is_prepared_of_a_host_that_is_here_and_taken_back() {
         prepare("h9", 0, Vms::Unspecified).await,
         Code::NotFound,
         "HOST_NOT_FOUND",
-        "there is no host",
+        "not found",
     );
     // Without a name, it is the host of the server that is asked.
     let own = cluster.cache.read(|view| view.host_name(cluster.backend.host));
@@ -363,7 +358,7 @@ async fn a_shutdown_is_prepared_of_a_host_that_is_here_and_taken_back() {
         prepare("h2", 0, Vms::Unspecified).await,
         Code::FailedPrecondition,
         "HOST_IS_NOT_HERE",
-        "as after a failure",
+        "as after a host failure",
     );
 }
 

@@ -81,11 +81,11 @@ pub async fn act(backend: &Backend, order: Order, asked: Asked, caller: Caller) 
     if order.timeout_s > LONGEST_S {
         return Err(ApiError::Field {
             field: "timeout_s".to_owned(),
-            problem: format!("is {}, at most {LONGEST_S} is allowed", order.timeout_s),
+            problem: format!("must be at most {LONGEST_S}, not {}", order.timeout_s),
         });
     }
     if order.keep_disks && backend.scope.is_limited() {
-        return Err(ApiError::NeedsFullView("keep the disks of a VM that they delete"));
+        return Err(ApiError::NeedsFullView("keep the disks when deleting a VM"));
     }
     let id = begun(backend, &order, &asked).await?;
     if order.waits {
@@ -174,7 +174,8 @@ fn refuse_last_stop(view: &ClusterView, vm: VmId, name: &VmName) -> Result<(), R
         return Ok(());
     }
     let message = format!(
-        "VM {name} is not stopped, because it could not start again: its host {}. Correct that first",
+        "VM {name} was not stopped because it would fail to start again: its host {}. Fix this \
+         first",
         lacks.join(", ")
     );
     Err(Rejection {

@@ -109,16 +109,21 @@ fn alike<'a>(
             if is_made(known, made) {
                 let (vm, disk) = (&spec.name, &known.name);
                 return Err(refuse(format!(
-                    "is {disk}, which only VM {vm} has, and read-only disks are not copied: make it writable first"
+                    "is {disk}, a read-only disk that belongs to VM {vm} and cannot be cloned: \
+                     make it writable first"
                 )));
             }
             continue;
         }
         let own = known.own_volume();
-        let own = own.ok_or_else(|| refuse(format!("is {}, which only one VM can write", known.location)))?;
+        let own = own.ok_or_else(|| refuse(format!("is {}, which only one VM can write to", known.location)))?;
         let image = copy_of(&known.name);
-        let image =
-            image.ok_or_else(|| refuse(format!("is {}, which was added while the VM was copied", known.name)))?;
+        let image = image.ok_or_else(|| {
+            refuse(format!(
+                "is {}, which was added while the VM was being cloned",
+                known.name
+            ))
+        })?;
         // A long name leaves no room for that of the disk. Files of the same name differ by the ids of their VMs.
         let volume = ShortName::new(format!("{name}-{}", known.name));
         let volume = api::Volume {
@@ -138,7 +143,7 @@ fn alike<'a>(
     }
     // The fields of a specification have the same numbers in both messages; a test compares them.
     api::CreateVmRequest::decode(wanted.encode_to_vec().as_slice())
-        .map_err(|error| ApiError::Internal(format!("a specification does not read as a request: {error}")))
+        .map_err(|error| ApiError::Internal(format!("failed to convert a spec to a request: {error}")))
 }
 
 /// Whether the disk was created for its VM, which may only read it by now.

@@ -104,7 +104,7 @@ impl<'a> Creation<'a> {
         self.conflicts += 1;
 
         let (power, state, step) = if request.powered_off {
-            (PowerWanted::Off, OperationState::Done, "created, and left switched off")
+            (PowerWanted::Off, OperationState::Done, "created, not started")
         } else {
             (PowerWanted::On, OperationState::Pending, "")
         };
@@ -143,7 +143,7 @@ impl<'a> Creation<'a> {
                 self.held
                     .as_ref()
                     .map(HeldNumber::get)
-                    .ok_or_else(|| ApiError::Internal("every vmid is taken".to_owned()))
+                    .ok_or_else(|| ApiError::Internal("all vmids are in use".to_owned()))
             }
         }
     }
@@ -162,7 +162,7 @@ pub(super) fn asked(request: &api::CreateVmRequest) -> Result<Asked, ApiError> {
 pub(crate) fn spec_in(request: &api::CreateVmRequest) -> Result<api::VmSpec, ApiError> {
     // Its fields have the same numbers in both messages; a test compares them.
     let mut spec = api::VmSpec::decode(request.encode_to_vec().as_slice())
-        .map_err(|error| ApiError::Internal(format!("a request does not read as a specification: {error}")))?;
+        .map_err(|error| ApiError::Internal(format!("failed to convert a request to a spec: {error}")))?;
     refuse_large(&spec)?;
     apply_defaults(&mut spec);
     Ok(spec)
@@ -223,13 +223,13 @@ pub(super) fn specified(
         }
     };
     checks.finish(())?;
-    let spec = spec.ok_or_else(|| ApiError::Internal("a specification was refused without a reason".to_owned()))?;
+    let spec = spec.ok_or_else(|| ApiError::Internal("a spec was rejected without a reason".to_owned()))?;
     Ok((spec, number))
 }
 
 /// Why `ha = on` cannot be guaranteed.
 pub(super) fn no_ha(view: &ClusterView, voters: usize, spec: &VmSpec) -> Option<String> {
-    ha::refusal(view, spec, voters).map(|obstacle| format!("is on, but it could not be started elsewhere: {obstacle}"))
+    ha::refusal(view, spec, voters).map(|obstacle| format!("is on, but the VM cannot fail over: {obstacle}"))
 }
 
 fn of_first(view: &ClusterView, asked: &Asked, first: &Request) -> Result<(VmId, OperationId), ApiError> {

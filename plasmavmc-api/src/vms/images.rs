@@ -69,7 +69,8 @@ fn take_isos(view: &ClusterView, spec: &mut api::VmSpec) -> Vec<(String, String)
                 continue;
             }
             Some(image) => format!(
-                "names image '{0}', which is a disk and no ISO image: make a disk from it instead",
+                "refers to image '{0}', which is a disk image, not an ISO image: create a disk \
+                 from it instead",
                 image.name
             ),
             None => unknown(view, &drive.iso, true),
@@ -92,27 +93,28 @@ pub fn file_of(image: &Image, pool: String) -> api::DiskLocation {
 fn take(disk: &mut api::Disk, image: &Image) -> Result<(), (&'static str, String)> {
     if image.iso {
         let problem = format!(
-            "names image '{0}', which is an ISO image and no disk: put it into a CD-ROM drive instead",
+            "refers to image '{0}', which is an ISO image, not a disk image: insert it into a \
+             CD-ROM drive instead",
             image.name
         );
         return Err(("image", problem));
     }
     let location = disk.location.as_ref().and_then(|location| location.location.clone());
     let Some(Location::Volume(volume)) = location else {
-        let problem = "is no volume: a disk that is made from an image lies in a pool";
+        let problem = "must be a volume: a disk created from an image is stored in a pool";
         return Err(("location", problem.to_owned()));
     };
     if disk.read_only {
         return Err((
             "read_only",
-            "is set, but a disk that is made from an image is written".to_owned(),
+            "cannot be set: a disk created from an image must be writable".to_owned(),
         ));
     }
     match disk.size_mb {
         0 => disk.size_mb = image.size_mb.max(VmDefaults::default().disk_mb),
         size_mb if size_mb < image.size_mb => {
             let problem = format!(
-                "is {size_mb}, but image {} has {} MB: disks only grow",
+                "is {size_mb}, but image {} is {} MiB: disks cannot shrink",
                 image.name, image.size_mb
             );
             return Err(("size_mb", problem));
@@ -133,15 +135,15 @@ fn unknown(view: &ClusterView, name: &str, is_iso: bool) -> String {
     let mut names = images.map(|image| image.value.name.as_str());
     let known: Vec<&str> = names.by_ref().take(MAX_LISTED).collect();
     let known = match (known.is_empty(), names.next()) {
-        (true, _) => "there is none yet".to_owned(),
-        (false, None) => format!("there are: {}", known.join(", ")),
-        (false, Some(_)) => format!("there are: {}, and more", known.join(", ")),
+        (true, _) => "none available".to_owned(),
+        (false, None) => format!("available: {}", known.join(", ")),
+        (false, Some(_)) => format!("available: {}, and more", known.join(", ")),
     };
     let (kind, verb) = match is_iso {
         true => ("ISO image", "Import"),
         false => ("image", "Pull"),
     };
-    format!("names {kind} '{name}', which the cluster does not have; {known}. {verb} it first")
+    format!("refers to {kind} '{name}', which is not in the cluster ({known}). {verb} it first")
 }
 
 /// Gives a new VM with an image or an ISO the vCPUs and the memory that its request leaves open.

@@ -29,7 +29,7 @@ pub fn refuse_escape(scope: &Scope, wanted: &VmSpec, before: Option<&VmSpec>) ->
     let known = before.map(pool_files).unwrap_or_default();
     if pool_files(wanted).iter().any(|file| !known.contains(file)) {
         return Err(ApiError::NeedsFullView(
-            "give a VM a file of a pool that is no image of the cluster",
+            "attach a pool file that is not a cluster image",
         ));
     }
     let had = before.map_or(&[][..], |before| before.disks.as_slice());
@@ -40,7 +40,7 @@ pub fn refuse_escape(scope: &Scope, wanted: &VmSpec, before: Option<&VmSpec>) ->
     };
     match kept.all(is_had) {
         true => Ok(()),
-        false => Err(ApiError::NeedsFullView("give a VM the disks of a deleted one")),
+        false => Err(ApiError::NeedsFullView("attach the disks of a deleted VM")),
     }
 }
 

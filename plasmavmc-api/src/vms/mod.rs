@@ -86,7 +86,7 @@ fn unknown_hosts(view: &ClusterView, wanted: &VmSpec, before: Option<&VmSpec>) -
     for (field, known, hosts) in lists {
         for (index, host) in hosts.iter().enumerate() {
             if !known.contains(host) && view.host_named(host.as_str()).is_none() {
-                let problem = format!("is {host}, and there is no such host");
+                let problem = format!("refers to host {host}, which does not exist");
                 problems.push((format!("affinity.{field}[{index}]"), problem));
             }
         }

@@ -133,5 +133,5 @@ pub fn stored_request(text: &str) -> Result<api::CreateVmRequest, ApiError> {
         .decode(text)
         .ok()
         .and_then(|bytes| Message::decode(bytes.as_slice()).ok());
-    request.ok_or_else(|| ApiError::Internal("a stored request cannot be read".to_owned()))
+    request.ok_or_else(|| ApiError::Internal("failed to decode a stored request".to_owned()))
 }

@@ -14,7 +14,7 @@ pub fn refuse_reach(role: Role, wanted: &VmSpec, before: Option<&VmSpec>) -> Res
     }
     let known = before.map(reached).unwrap_or_default();
     if let Some(what) = reached(wanted).difference(&known).next() {
-        return Err(ApiError::NeedsAdmin(format!("give a VM {what} of a host")));
+        return Err(ApiError::NeedsAdmin(format!("give a VM access to {what} on a host")));
     }
     // It could be that of the router, or of any other machine in the network.
     let had = |mac| before.is_some_and(|before| before.nics.iter().any(|nic| nic.mac == mac));
@@ -24,7 +24,7 @@ pub fn refuse_reach(role: Role, wanted: &VmSpec, before: Option<&VmSpec>) -> Res
         .find(|nic| !nic.mac.is_in_qemu_range() && !had(nic.mac))
     {
         None => Ok(()),
-        Some(nic) => Err(ApiError::NeedsAdmin(format!("choose the MAC address {}", nic.mac))),
+        Some(nic) => Err(ApiError::NeedsAdmin(format!("set the MAC address {}", nic.mac))),
     }
 }
 
@@ -36,7 +36,7 @@ fn reached(spec: &VmSpec) -> BTreeSet<String> {
     let files = spec.locations().filter_map(file);
     // A file that an admin gave to be read must not become one that the guest writes.
     let written = spec.disks.iter().filter(|disk| !disk.read_only);
-    let written = written.filter_map(|disk| Some(format!("{} to write", file(&disk.location)?)));
+    let written = written.filter_map(|disk| Some(format!("{} (writable)", file(&disk.location)?)));
     let boots = spec.direct_boot.iter();
     let kernels = boots.flat_map(|boot| std::iter::once(&boot.kernel).chain(&boot.initrd));
     let kernels = kernels.map(|path| format!("the kernel {}", path.display()));

@@ -45,7 +45,7 @@ pub async fn list(backend: &Backend, request: api::ListVmsRequest) -> Result<api
         if api::vm::State::try_from(*state).is_err() {
             return Err(ApiError::Field {
                 field: format!("states[{index}]"),
-                problem: format!("is {state}, which is no state of a VM"),
+                problem: format!("must be a valid VM state, not {state}"),
             });
         }
     }
@@ -110,7 +110,7 @@ fn number_of(token: &str) -> Result<VmNumber, ApiError> {
     let number = number.and_then(|number| VmNumber::new(number).ok());
     number.ok_or_else(|| ApiError::Field {
         field: "page_token".to_owned(),
-        problem: "is not one this server gave out: begin without one".to_owned(),
+        problem: "is invalid: omit it to start from the first page".to_owned(),
     })
 }
 
@@ -161,7 +161,7 @@ fn pending(backend: &Backend, view: &ClusterView, reference: &str) -> Option<api
         id: vm.to_string(),
         name: name.to_owned(),
         state: api::vm::State::Pending.into(),
-        reason: "waiting for the image of its disk".to_owned(),
+        reason: "waiting for its disk image".to_owned(),
         operation: operation.id.to_string(),
         ..api::Vm::default()
     })

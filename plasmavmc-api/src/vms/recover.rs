@@ -55,7 +55,7 @@ async fn files_on(place: &Member, host: &str, vm: VmId) -> Result<Option<CopiesE
         let why = status.message();
         refused(
             "NO_REPLICA",
-            format!("host {host} does not say whether it has the disks: {why}"),
+            format!("failed to check whether host {host} has the disks: {why}"),
         )
     })?;
     Ok(found.copy.map(CopiesEpoch::from_raw))
@@ -71,7 +71,7 @@ fn decide(
     let known = Known::of(view, vm).filter(|known| !known.is_deleted());
     let known = known.ok_or_else(|| refused("NO_REPLICA", format!("the disks of VM {name} are not replicated")))?;
     let host = view.host_named(from);
-    let host = host.ok_or_else(|| refused("NO_REPLICA", format!("the cluster has no host {from}")))?;
+    let host = host.ok_or_else(|| refused("NO_REPLICA", format!("host {from} not found")))?;
     let write = accept(&known, host, files).map_err(|error| refused("NO_REPLICA", error.to_string()))?;
     let since = match known.copy(host) {
         Some(copy) => time_text(copy.left_at_ms),
@@ -81,13 +81,13 @@ fn decide(
         let first = match known.is_open(known.owner()) {
             true => String::new(),
             false => format!(
-                "make sure that host {} is switched off, and ",
+                "make sure that host {} is powered off, and ",
                 view.host_name(known.owner())
             ),
         };
         let message = format!(
-            "the replica on {from} is of {since}: everything that VM {name} has written since then would be lost. If \
-             you want that, {first}accept the loss"
+            "the replica on {from} dates from {since}: everything that VM {name} has written \
+             since then would be lost. To continue, {first}accept the data loss"
         );
         return Err(refused("LOSS_NOT_ACCEPTED", message));
     }
@@ -97,7 +97,8 @@ fn decide(
         vm: Some(vm),
         host: Some(host),
         text: format!(
-            "moved to {from}, whose replica is of {since}: an operator has accepted the loss of later writes"
+            "moved to {from}, whose replica dates from {since}: an operator accepted the loss of \
+             later writes"
         ),
         evidence: Vec::new(),
     }))

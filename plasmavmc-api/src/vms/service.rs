@@ -55,7 +55,7 @@ pub fn hide_from(role: Role, spec: &mut api::VmSpec) {
     let hidden = spec.cloud_init.as_mut();
     let hidden = hidden.filter(|told| role < Role::Operator && !told.user_data.is_empty());
     if let Some(told) = hidden {
-        "(only operators see this)".clone_into(&mut told.user_data);
+        "(hidden: requires the operator role)".clone_into(&mut told.user_data);
     }
 }
 

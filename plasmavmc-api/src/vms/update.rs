@@ -270,7 +270,7 @@ fn refuse_shrunk(old: &VmSpec, new: &VmSpec, made: &BTreeSet<Volume>) -> Result<
             return Err(ApiError::Field {
                 field: format!("disks[{index}].size_mb"),
                 problem: format!(
-                    "is {}, and disk {} has {}: disks only grow",
+                    "is {}, but disk {} is already {} MiB: disks cannot shrink",
                     disk.size_mb, known.name, known.size_mb
                 ),
             });
@@ -288,7 +288,7 @@ fn refuse_other_format(old: &VmSpec, new: &VmSpec, made: &BTreeSet<Volume>) -> R
         None => Ok(()),
         Some(index) => Err(ApiError::Field {
             field: format!("disks[{index}].format"),
-            problem: "differs from that of the existing volume, and the format of a volume cannot change".to_owned(),
+            problem: "cannot be changed for an existing volume".to_owned(),
         }),
     }
 }
@@ -306,7 +306,8 @@ fn refuse_other_image(old: &VmSpec, new: &VmSpec, made: &BTreeSet<Volume>) -> Re
         return Err(ApiError::Field {
             field: format!("disks[{index}].image"),
             problem: format!(
-                "is {}, and disk {} exists and was made from {}: give the VM another disk, in another volume",
+                "is {}, but disk {} was already created from {}: add a new disk with a different \
+                 volume instead",
                 name(disk),
                 known.name,
                 name(known)
@@ -342,7 +343,7 @@ fn merge(current: &VmSpec, request: &api::UpdateVmRequest) -> Result<api::VmSpec
     let wanted = request
         .spec
         .clone()
-        .ok_or_else(|| field("spec", "is missing: say what the VM is to be".to_owned()))?;
+        .ok_or_else(|| field("spec", "is required".to_owned()))?;
     let paths = request.update_mask.as_ref().map(|mask| mask.paths.as_slice());
     let mut merged = match paths.unwrap_or_default() {
         [] => wanted,
@@ -351,7 +352,7 @@ fn merge(current: &VmSpec, request: &api::UpdateVmRequest) -> Result<api::VmSpec
             for (index, path) in paths.iter().enumerate() {
                 let path = path.strip_prefix("spec.").unwrap_or(path);
                 if !take_over(path, &wanted, &mut merged) {
-                    let problem = format!("is {path:?}, which is none of {}", FIELDS.join(", "));
+                    let problem = format!("is {path:?}, expected one of {}", FIELDS.join(", "));
                     return Err(field(&format!("update_mask.paths[{index}]"), problem));
                 }
             }

@@ -79,11 +79,11 @@ pub async fn exec(item: &Item<'_>, vm: VmId, program: &str, arguments: &[&str], 
         let output = String::from_utf8_lossy(&output).trim().to_owned();
         match end {
             Some(exec_end::End::ExitCode(0)) => Ok(output),
-            _ => Err(Status::aborted(format!("{program} says: {output}"))),
+            _ => Err(Status::aborted(format!("{program} reported: {output}"))),
         }
     };
     let ended = timeout(HOST_TIMEOUT + Duration::from_secs(PROGRAM_TIMEOUT_S.into()), run).await;
-    polled(ended.unwrap_or_else(|_| Err(Status::unavailable("the host of the VM does not answer"))))
+    polled(ended.unwrap_or_else(|_| Err(Status::unavailable("the VM's host did not respond"))))
 }
 
 async fn connect(item: &Item<'_>, vm: VmId, port: u16) -> Polled<()> {
@@ -139,7 +139,7 @@ async fn probe_once(item: &Item<'_>, vm: VmId, probe: &Probe) -> Polled<()> {
             .any(|part| part.name == "agent" && part.state() == guest_part::State::Ok)
     };
     if !health(item, vm).await?.is_ok_and(answers) {
-        return Ok(Err("no answer from the guest".to_owned()));
+        return Ok(Err("no response from the guest".to_owned()));
     }
     let facts = item
         .backend
@@ -147,8 +147,8 @@ async fn probe_once(item: &Item<'_>, vm: VmId, probe: &Probe) -> Polled<()> {
         .read(|view| Some(view.vms.get(&vm)?.current_status()?.value.guest.clone()))
         .unwrap_or_default();
     match (probe, facts.cloud_init_errors) {
-        (Probe::Address, _) if facts.addresses.is_empty() => Ok(Err("the guest has no address".to_owned())),
-        (Probe::CloudInit, None) => Ok(Err("it has not finished".to_owned())),
+        (Probe::Address, _) if facts.addresses.is_empty() => Ok(Err("the guest has no IP address".to_owned())),
+        (Probe::CloudInit, None) => Ok(Err("not finished yet".to_owned())),
         (Probe::CloudInit, Some(errors)) if !errors.is_empty() => Err(failed(
             "CLOUD_INIT_FAILED",
             format!("cloud-init failed: {}", errors.join("; ")),

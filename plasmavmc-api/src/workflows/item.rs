@@ -253,7 +253,10 @@ impl<'a> Item<'a> {
                     self.backend.find_vm(view, &order.vm)?,
                 )
             {
-                return Err(failed("OVERRULED", "somebody else has stopped the VM, so it stays off"));
+                return Err(failed(
+                    "OVERRULED",
+                    "the VM was stopped by another request and will not be started",
+                ));
             }
             act::decide(&self.backend, view, heard, &order, id)
         });
@@ -345,7 +348,7 @@ impl<'a> Item<'a> {
             if Instant::now() >= deadline {
                 return Err(failed(
                     "NOT_READY",
-                    format!("after {} s: {obstacle}", timeout.as_secs()),
+                    format!("timed out after {} s: {obstacle}", timeout.as_secs()),
                 ));
             }
             if obstacle != reported {

@@ -47,7 +47,7 @@ pub async fn run(item: &Item<'_>, mut host: HostUpgrade) -> Result<String, ApiEr
                 })
                 .await?;
             }
-            UpgradePhase::Done => return Ok(format!("runs version {}", package(item, &host).await?.version)),
+            UpgradePhase::Done => return Ok(format!("running version {}", package(item, &host).await?.version)),
         }
         host.progress = item.backend.cache.read(|view| upgrade::advance(view, &host));
         item.checkpoint(WorkAction::Upgrade(host.clone())).await?;
@@ -62,7 +62,7 @@ fn upgraded_already(item: &Item<'_>, host: &HostUpgrade) -> Result<String, ApiEr
     if host.drain && !host.force && item.backend.cache.read(is_drained) {
         return Err(failed(
             "UPGRADE_FAILED",
-            "the host has the package, but its VMs have not come back",
+            "the package is installed, but the host's VMs have not been moved back",
         ));
     }
     Ok("already upgraded".to_owned())
@@ -92,7 +92,7 @@ async fn package(item: &Item<'_>, host: &HostUpgrade) -> Result<HostPackage, Api
         let answer = ask_host(item.member, &host.host.to_string(), CALL_TIMEOUT, call).await;
         Ok(answer
             .map(tonic::Response::into_inner)
-            .map_err(|_| "its server does not answer".to_owned()))
+            .map_err(|_| "the server is not responding".to_owned()))
     };
     item.poll(RECOVERY_TIMEOUT, get).await
 }
@@ -114,7 +114,7 @@ async fn may_restart(item: &Item<'_>, host: &HostUpgrade) -> Polled<()> {
         let risk = upgrade::risk(view, voters().count(), others).filter(|_| !host.force);
         offline
             .map(|host| format!("host {} is offline", view.host_name(host)))
-            .or(risk.map(|risk| format!("{risk} (a forced upgrade accepts that)")))
+            .or(risk.map(|risk| format!("{risk} (force the upgrade to accept this risk)")))
     });
     Ok(obstacle.map_or(Ok(()), Err))
 }
@@ -159,7 +159,7 @@ async fn install(item: &Item<'_>, host: &HostUpgrade) -> Result<(), ApiError> {
     let last = item.backend.cache.read(|view| view.revision_of(&heartbeat));
     until_clear(item, RECOVERY_TIMEOUT, |view, heard| {
         if view.revision_of(&heartbeat) == last && !view.hosts.get(&host.host)?.is_witness() {
-            return Some("its new server has sent no heartbeat yet".to_owned());
+            return Some("the upgraded server has not sent a heartbeat yet".to_owned());
         }
         upgrade::harmed_guest(view, heard, host)
     })

@@ -68,7 +68,7 @@ pub fn read(text: &str, variables: &Variables) -> Result<Compose, String> {
     let missing = variables.fill(&mut file);
     let services = entries(file.get("services"));
     if services.is_empty() {
-        return Err("has no services, so it is no Compose file".to_owned());
+        return Err("has no services, so it is not a valid Compose file".to_owned());
     }
     let mut compose = Compose {
         name: word(file.get("name")),
@@ -76,13 +76,13 @@ pub fn read(text: &str, variables: &Variables) -> Result<Compose, String> {
     };
     let mut problems = Vec::new();
     if file.get("include").is_some() {
-        problems.push(uses_others("it"));
+        problems.push(uses_others("the file"));
     }
     for (name, service) in &services {
         if service.get("build").is_some() {
             problems.push(format!(
-                "service {name} is built from source code, which the VM does not have: push the image to a registry, \
-                 and replace build: by image:"
+                "service {name} is built from source code, which is not available in the VM: push \
+                 the image to a registry, and replace build: with image:"
             ));
         }
         if service.get("extends").is_some_and(|base| base.get("file").is_some()) {
@@ -98,7 +98,7 @@ pub fn read(text: &str, variables: &Variables) -> Result<Compose, String> {
     if !missing.is_empty() {
         let names: Vec<String> = missing.into_iter().collect();
         compose.notes.push(format!(
-            "without a value in .env, and so empty in the VM: {}",
+            "variables not set in .env will be empty in the VM: {}",
             names.join(", ")
         ));
     }
@@ -109,7 +109,10 @@ pub fn read(text: &str, variables: &Variables) -> Result<Compose, String> {
 }
 
 fn uses_others(what: &str) -> String {
-    format!("{what} uses other Compose files: 'docker compose config --no-path-resolution' writes all into one")
+    format!(
+        "{what} uses other Compose files: merge them with 'docker compose config \
+         --no-path-resolution'"
+    )
 }
 
 impl Compose {
@@ -126,22 +129,23 @@ impl Compose {
         self.needs.extend(items("volumes").into_iter().filter_map(mount));
         if word(service.get("network_mode")) == "host" {
             self.notes.push(format!(
-                "{name} uses the network of the VM: its ports are not known here, and --expose leaves them out"
+                "{name} uses the network of the VM directly: its ports are unknown, so --expose \
+                 does not forward them"
             ));
         } else {
             let ports = items("ports").into_iter();
             self.ports.extend(ports.filter_map(|port| published(name, port)));
         }
         if service.get("privileged").and_then(Node::as_bool) == Some(true) {
-            self.notes
-                .push(format!("{name} is privileged: it controls the VM, but not its host"));
+            self.notes.push(format!(
+                "{name} is privileged: it has full access to the VM, but not to the host"
+            ));
         }
         let devices: Vec<String> = items("devices").into_iter().map(device).collect();
         if !devices.is_empty() {
             let devices = devices.join(", ");
-            self.notes.push(format!(
-                "{name} needs {devices}: a VM has its own devices, and not those of its host"
-            ));
+            self.notes
+                .push(format!("{name} needs {devices}: a VM cannot access host devices"));
         }
     }
 }
@@ -298,7 +302,7 @@ mod tests {
             ("services: {web: {build: .}}", "service web is built from source code"),
             (
                 "include: [a.yaml]\nservices: {web: {image: a}}",
-                "it uses other Compose files",
+                "the file uses other Compose files",
             ),
             (
                 "services: {web: {build: .}, db: {extends: {file: a.yaml, service: b}}}",

@@ -52,16 +52,17 @@ pub fn change(vm: &mut CreateVmRequest, is_new: bool, args: &AppArgs, compose: &
         let is_smaller = args.disk.is_some_and(|size_mb| size_mb < root.size_mb);
         if !is_new && (is_other || is_smaller) {
             return Err(format!(
-                "vm {name} has a disk of {} MiB from image {}: a smaller disk or another image needs a new VM. \
-                 'plasmavmc vm delete {name}' deletes this one, with its data",
+                "vm {name} has a disk of {} MiB from image {}: a smaller disk or a different \
+                 image requires a new VM. 'plasmavmc vm delete {name}' deletes this VM and its \
+                 data",
                 root.size_mb, root.image
             ));
         }
         root.size_mb = args.disk.unwrap_or(root.size_mb);
         if !compose.name.is_empty() && root.image == "debian-12" {
             return Err(
-                "debian-12 has Compose 1, which refuses files with a name: in them. Remove this line, and add \
-                        --name; or choose --image debian-13"
+                "debian-12 has Compose 1, which does not support name: in the file. Remove that \
+                 line and use --name, or use --image debian-13"
                     .to_owned(),
             );
         }
@@ -146,7 +147,7 @@ mod tests {
     fn what_an_existing_vm_cannot_become_is_refused() {
         let table = [
             ("--image debian-12", "", "has a disk of 20480 MiB from image debian-13"),
-            ("--disk 10G", "", "'plasmavmc vm delete shop' deletes this one"),
+            ("--disk 10G", "", "'plasmavmc vm delete shop' deletes this VM"),
         ];
         for (options, text, says) in table {
             let error = change(&mut new_vm("shop", None), false, &args(options), &compose(text)).unwrap_err();

@@ -62,7 +62,7 @@ pub fn add_needed(files: &mut Vec<File>, directory: &Path, needs: &[Need]) -> Re
     match missing.is_empty() {
         true => Ok(empty),
         false => Err(Failure::Usage(format!(
-            "the Compose file needs files that are not in its directory: {}",
+            "the Compose file refers to files that are not in its directory: {}",
             missing.join(", ")
         ))),
     }

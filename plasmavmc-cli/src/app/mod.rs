@@ -86,8 +86,8 @@ impl App {
         if !self.empty.is_empty() {
             let (folder, empty) = (scripts::folder(&self.name), self.empty.join(", "));
             context.screen.note(&format!(
-                "note: these folders are empty in a new VM, whatever they have here: {empty}. Relative ones are in \
-                 {folder}; 'plasmavmc guest cp' copies files there"
+                "note: these directories are not copied and start empty in a new VM: {empty}. \
+                 Relative paths are under {folder}; copy files with 'plasmavmc guest cp'"
             ));
         }
     }
@@ -111,7 +111,7 @@ fn name_of(named: &str, file: &Path) -> Result<String, String> {
     let name = name.trim_start_matches(|c: char| !c.is_ascii_lowercase());
     VmName::new(name.trim_end_matches('-'))
         .map(String::from)
-        .map_err(|_| format!("{found:?} cannot be the name of a VM: choose one with --name"))
+        .map_err(|_| format!("{found:?} is not a valid VM name: specify one with --name"))
 }
 
 fn print(context: &Context, app: &App, args: &AppArgs) -> Result<(), Failure> {
@@ -119,9 +119,10 @@ fn print(context: &Context, app: &App, args: &AppArgs) -> Result<(), Failure> {
     let mut vm = new_vm(&app.name, args.image.as_deref());
     change(&mut vm, true, args, &app.compose).map_err(Failure::Usage)?;
     let file = environment_file(&vm, &app.scripts);
-    context
-        .screen
-        .note("note: the file contains what the Compose file and .env say, also passwords");
+    context.screen.note(
+        "note: the output includes the contents of the Compose file and .env, including any \
+             passwords",
+    );
     context
         .screen
         .value(&file, || serde_yaml_ng::to_string(&file).unwrap_or_default())
@@ -161,7 +162,7 @@ async fn create(context: &Context, app: App, args: &AppArgs) -> Result<(), Failu
         ..ApplyArgs::default()
     };
     apply_declared(context, declared, &options).await?;
-    let vm = current(context, &format!("look at vm {}", app.name), &app.name).await?;
+    let vm = current(context, &format!("get vm {}", app.name), &app.name).await?;
     for line in answering(&vm, &app.compose.ports) {
         context.screen.note(&line);
     }
@@ -171,15 +172,15 @@ async fn create(context: &Context, app: App, args: &AppArgs) -> Result<(), Failu
 
 /// The VM of an earlier run, with all its settings.
 async fn existing(context: &Context, name: &str) -> Result<Option<CreateVmRequest>, Failure> {
-    let vm = match current(context, &format!("look at vm {name}"), name).await {
+    let vm = match current(context, &format!("get vm {name}"), name).await {
         Err(Failure::Answered { answer, .. }) if answer.code == Code::NotFound => return Ok(None),
         answered => answered?,
     };
     let spec = vm.spec.unwrap_or_default();
     if spec.labels.get(LABEL).is_none_or(|app| app != name) {
         return Err(Failure::Usage(format!(
-            "there is a VM {name} already, and it does not have the label {LABEL}={name}: choose another name with \
-             --name"
+            "VM {name} already exists and does not have the label {LABEL}={name}: choose another \
+             name with --name"
         )));
     }
     merge(&CreateVmRequest::default(), &node_of(&spec))
@@ -194,7 +195,9 @@ fn answering(vm: &Vm, ports: &[Port]) -> Vec<String> {
     let mut reported = reported.filter(|address| !address.contains(':'));
     let name = &vm.name;
     let Some(address) = private.or_else(|| reported.next()) else {
-        return vec![format!("'plasmavmc vm get {name}' shows the address of the VM soon")];
+        return vec![format!(
+            "the VM has not reported an address yet; check with 'plasmavmc vm get {name}'"
+        )];
     };
     let mut lines: Vec<String> = ports
         .iter()
@@ -211,8 +214,8 @@ fn answering(vm: &Vm, ports: &[Port]) -> Vec<String> {
     if private.is_some() && !options.is_empty() {
         let options = options.concat();
         lines.push(format!(
-            "only VMs of the same network and the host of the VM reach these ports. To open them at all hosts: \
-             plasmavmc vm update {name}{options}"
+            "these ports are reachable only from the VM's host and from VMs in the same network. \
+             To forward them from every host: plasmavmc vm update {name}{options}"
         ));
     }
     lines

@@ -32,8 +32,9 @@ pub fn scripts(name: &str, files: &[File], daemon: &str) -> Result<Vec<GuestScri
     if run.len() > MAX_SCRIPT_BYTES {
         let (has, most) = (run.len() / 1024, MAX_SCRIPT_BYTES / 1024);
         return Err(format!(
-            "the Compose file and the files that it needs have {has} KiB, and at most {most} KiB can be sent: let the \
-             containers use a folder, and copy large files there with 'plasmavmc guest cp'"
+            "the Compose file and the files that it refers to total {has} KiB, but the limit is \
+             {most} KiB: mount a directory in the containers, and copy large files there with \
+             'plasmavmc guest cp'"
         ));
     }
     let install = GuestScript {
@@ -159,6 +160,6 @@ mod tests {
     #[test]
     fn files_that_are_too_large_for_a_script_are_refused() {
         let error = scripts("shop", &[file("a", &"a".repeat(MAX_SCRIPT_BYTES))], "").unwrap_err();
-        assert!(error.contains("at most 127 KiB"), "{error}");
+        assert!(error.contains("the limit is 127 KiB"), "{error}");
     }
 }

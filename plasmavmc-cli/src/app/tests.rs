@@ -33,7 +33,7 @@ fn an_application_is_named_after_its_file_or_directory() {
         assert_eq!(name_of(named, Path::new(file)).as_deref(), Ok(expected), "{file}");
     }
     let error = name_of("", Path::new("/srv/1/compose.yaml")).unwrap_err();
-    assert!(error.contains("\"1\" cannot be the name of a VM"), "{error}");
+    assert!(error.contains("\"1\" is not a valid VM name"), "{error}");
 }
 
 #[test]

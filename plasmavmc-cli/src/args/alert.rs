@@ -4,18 +4,18 @@ use clap::Subcommand;
 
 #[derive(Debug, Subcommand)]
 pub enum AlertCommand {
-    /// Show where alerts go, and which problems are open
+    /// Show alert destinations and active alerts
     #[command(after_help = "Example:\n  plasmavmc alert show")]
     Show,
-    /// Post alerts as JSON to an address, as Slack, Discord, Mattermost and Gotify take them
+    /// Send alerts to a JSON webhook (compatible with Slack, Discord, Mattermost and Gotify)
     #[command(
         after_help = "Examples:\n  plasmavmc alert webhook https://chat.example.org/hooks/abc\n  plasmavmc alert webhook off"
     )]
     Webhook {
-        /// The address, or off
+        /// Webhook URL, or off to disable
         url: String,
     },
-    /// Send alerts by mail
+    /// Send alerts by email
     #[command(
         after_help = "Examples:\n  plasmavmc alert mail smtps://mail.example.org --user vms --from vms@example.org --to me@example.org\n  plasmavmc alert mail off"
     )]
@@ -23,17 +23,17 @@ pub enum AlertCommand {
         /// smtps://HOST for TLS, smtp://HOST:587?tls=required for STARTTLS, smtp://HOST without encryption, or off
         #[arg(id = "mail_server", value_name = "SERVER")]
         server: String,
-        /// Log in as this user. The password is asked for, or read from standard input
+        /// SMTP user name. Prompts for the password, or reads it from standard input
         #[arg(long)]
         user: Option<String>,
-        /// The sender
+        /// Sender address
         #[arg(long, value_name = "ADDRESS")]
         from: Option<String>,
-        /// Who gets the mail; may be given more than once
+        /// Recipient address (repeatable)
         #[arg(long, value_name = "ADDRESS")]
         to: Vec<String>,
     },
-    /// Send a message now, to see that it arrives
+    /// Send a test alert
     #[command(after_help = "Example:\n  plasmavmc alert test")]
     Test,
 }

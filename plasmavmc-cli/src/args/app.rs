@@ -10,10 +10,11 @@ use crate::parse::{parse_image, parse_nic, parse_size_mb, whole_number};
 
 #[derive(Debug, Subcommand)]
 pub enum AppCommand {
-    /// Create a VM that runs the containers of a Docker Compose file, or bring such a VM up to date
+    /// Create or update a VM that runs the containers of a Docker Compose file
     ///
-    /// The VM gets Docker from the packages of its distribution. Run the command again after a change to the file: it
-    /// updates the containers and keeps the VM, with the settings for which you give no option.
+    /// Docker is installed from the distribution's packages. After changing the file, run the
+    /// command again to update the containers. The VM is kept, and settings that you do not specify
+    /// are unchanged.
     #[command(
         after_help = "Examples:\n  plasmavmc app create compose.yaml\n  plasmavmc app create shop/compose.yaml --expose --memory 4G\n  plasmavmc app create gitea.yaml --nic network=lan\n  plasmavmc app create compose.yaml --name shop --print"
     )]
@@ -22,39 +23,40 @@ pub enum AppCommand {
 
 #[derive(Debug, Args)]
 pub struct AppArgs {
-    /// The Compose file; - reads it from standard input
+    /// Compose file, or - for standard input
     pub file: PathBuf,
-    /// The name of the VM (that in the file if not given, or else that of the file or its directory)
+    /// VM name [default: the name in the file, otherwise the file or directory name]
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
     pub name: Option<String>,
-    /// Number of virtual CPUs (2 if not given)
+    /// Number of vCPUs [default: 2]
     #[arg(long, value_name = "N", value_parser = whole_number(1..=u32::MAX, 2))]
     pub vcpus: Option<u32>,
-    /// Memory, such as 512M or 4G (2G if not given)
+    /// Memory, such as 512M or 4G [default: 2G]
     #[arg(short, long, value_name = "SIZE", value_parser = parse_size_mb)]
     pub memory: Option<u64>,
-    /// The size of the disk (20G if not given)
+    /// Disk size [default: 20G]
     #[arg(long, value_name = "SIZE", value_parser = parse_size_mb)]
     pub disk: Option<u64>,
-    /// An image of Debian or Ubuntu (debian-13 if not given)
+    /// Debian or Ubuntu image [default: debian-13]
     #[arg(long, value_name = "IMAGE", value_parser = parse_image)]
     pub image: Option<String>,
-    /// A network card, as for `vm create`; may be given more than once (network=private if not given)
+    /// Network card, as in `vm create` (repeatable) [default: network=private]
     #[arg(long = "nic", value_name = "SPEC", value_parser = parse_nic)]
     pub nics: Vec<Nic>,
-    /// The values of the variables in the file (.env in the same directory if not given)
+    /// File with values for the Compose variables [default: .env in the same directory]
     #[arg(long, value_name = "FILE")]
     pub env_file: Option<PathBuf>,
-    /// Let the published TCP ports be reached at every host, under the same numbers; needs a card in a private network
+    /// Forward the published TCP ports from the same ports on every host; requires a network card
+    /// in a private network
     #[arg(long)]
     pub expose: bool,
-    /// Get images of Docker Hub from this mirror; may be given more than once
+    /// Pull Docker Hub images from this mirror (repeatable)
     #[arg(long = "registry-mirror", value_name = "URL", value_parser = parse_mirror)]
     pub registry_mirrors: Vec<String>,
-    /// Accept this registry without a valid certificate, or without encryption; may be given more than once
+    /// Allow this registry without encryption or a valid certificate (repeatable)
     #[arg(long = "insecure-registry", value_name = "HOST:PORT")]
     pub insecure_registries: Vec<String>,
-    /// Only print an environment file that does the same with `plasmavmc apply`
+    /// Only print an equivalent environment file for `plasmavmc apply`
     #[arg(long)]
     pub print: bool,
 }
@@ -68,6 +70,8 @@ fn parse_name(text: &str) -> Result<String, String> {
 fn parse_mirror(text: &str) -> Result<String, String> {
     match text.starts_with("http://") || text.starts_with("https://") {
         true => Ok(text.to_owned()),
-        false => Err(format!("{text:?} is no URL; write it like https://mirror.lan:5000")),
+        false => Err(format!(
+            "invalid URL {text:?}; expected a URL such as https://mirror.lan:5000"
+        )),
     }
 }

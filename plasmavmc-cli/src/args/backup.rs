@@ -11,83 +11,86 @@ use crate::parse::{parse_duration, parse_label, parse_size_mb, parse_vm};
 
 #[derive(Debug, Subcommand)]
 pub enum SnapshotCommand {
-    /// Keep the content of all disks of a VM as it is now. The VM keeps running
+    /// Take a snapshot of all disks of a VM without stopping it
     ///
-    /// The guest agent freezes the file systems for that moment, if it answers. A snapshot is in the same pool as the
-    /// disks, so it is no backup. It has neither the memory nor the settings of the VM.
+    /// If the guest agent responds, the file systems are briefly frozen. A snapshot is stored in
+    /// the same pool as the disks, so it is not a backup. It does not include the VM's memory or
+    /// configuration.
     #[command(
         after_help = "Examples:\n  plasmavmc vm snapshot create web\n  plasmavmc vm snapshot create web before-upgrade"
     )]
     Create {
         #[arg(value_parser = parse_vm)]
-        /// By id, vmid or name
+        /// VM name, vmid or ID
         vm: String,
-        /// Its name [default: made of the time]
+        /// Snapshot name [default: generated from the current time]
         name: Option<String>,
-        /// What it is for
+        /// Snapshot description
         #[arg(short, long, default_value = "", hide_default_value = true)]
         description: String,
     },
-    /// Show the snapshots of a VM, and which hosts have them
+    /// List the snapshots of a VM and the hosts that store them
     #[command(visible_alias = "ls", after_help = "Example:\n  plasmavmc vm snapshot list web")]
     List {
-        /// By id, vmid or name
+        /// VM name, vmid or ID
         #[arg(value_parser = parse_vm)]
         vm: String,
     },
-    /// Take the disks back to a snapshot, and delete all later snapshots. A VM that runs is switched off and started again
+    /// Revert the disks to a snapshot and delete all later snapshots. A running VM is powered off
+    /// and restarted
     ///
-    /// For a day, the snapshot 'undo' brings back the replaced disks. Another revert or restore deletes them.
+    /// The replaced disks are kept as the snapshot 'undo' for one day, or until the next revert or
+    /// restore.
     #[command(after_help = "Example:\n  plasmavmc vm snapshot revert web before-upgrade")]
     Revert {
-        /// By id, vmid or name
+        /// VM name, vmid or ID
         #[arg(value_parser = parse_vm)]
         vm: String,
-        /// The snapshot
+        /// Snapshot name
         name: String,
         /// Do not ask for confirmation
         #[arg(short, long)]
         yes: bool,
     },
-    /// Delete a snapshot. What the guest sees stays as it is
+    /// Delete a snapshot. The current disk contents are not affected
     #[command(
         visible_alias = "rm",
         after_help = "Example:\n  plasmavmc vm snapshot delete web before-upgrade"
     )]
     Delete {
-        /// By id, vmid or name
+        /// VM name, vmid or ID
         #[arg(value_parser = parse_vm)]
         vm: String,
-        /// The snapshot
+        /// Snapshot name
         name: String,
     },
 }
 
 #[derive(Debug, Clone, Args)]
 pub struct TargetArg {
-    /// The backup target [default: the only one]
+    /// Backup target; optional if there is only one
     #[arg(short, long, value_name = "NAME", default_value = "", hide_default_value = true)]
     pub target: String,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum BackupCommand {
-    /// Where backups go
+    /// Manage backup targets
     #[command(subcommand, after_help = "Example:\n  plasmavmc backup target add nas /mnt/nas/vms")]
     Target(TargetCommand),
-    /// Which VMs are backed up when, and how long their backups stay
+    /// Manage backup plans: schedules and retention
     #[command(subcommand, after_help = "Example:\n  plasmavmc backup plan set nightly")]
     Plan(PlanCommand),
-    /// Show for each VM its last backup, and the last one that is known to boot
+    /// Show each VM's latest backup, and the latest one that passed a restore test
     #[command(after_help = "Example:\n  plasmavmc backup status")]
     Status,
-    /// Back up VMs now. They keep running, and these backups stay until they are deleted
+    /// Back up VMs now, without stopping them. These backups are kept until you delete them
     #[command(after_help = "Examples:\n  plasmavmc backup create web db\n  plasmavmc backup create --all")]
     Create {
-        /// By id, vmid or name
+        /// VM name, vmid or ID
         #[arg(value_name = "VM", value_parser = parse_vm, required_unless_present = "all")]
         vms: Vec<String>,
-        /// All VMs that have disks
+        /// Back up all VMs that have disks
         #[arg(long, conflicts_with = "vms")]
         all: bool,
         #[command(flatten)]
@@ -95,21 +98,21 @@ pub enum BackupCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Show the backups in a target
+    /// List the backups in a backup target
     #[command(
         visible_alias = "ls",
         after_help = "Examples:\n  plasmavmc backup list\n  plasmavmc backup list web"
     )]
     List {
-        /// Only those of this VM, which may be deleted
+        /// Only backups of this VM, which can be a deleted VM
         vm: Option<String>,
         #[command(flatten)]
         target: TargetArg,
     },
-    /// Boot the last backup of a VM in another VM without a network, to see that it works
+    /// Run a restore test: boot a VM's latest backup in a temporary VM without a network
     #[command(after_help = "Example:\n  plasmavmc backup test web")]
     Test {
-        /// By id, vmid or name
+        /// VM name, vmid or ID
         #[arg(value_parser = parse_vm)]
         vm: String,
         #[command(flatten)]
@@ -117,44 +120,47 @@ pub enum BackupCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Bring a VM back from a backup
+    /// Restore a VM from a backup
     ///
-    /// A VM that exists keeps its settings, gets the disks of the backup, and loses its snapshots. It runs on until the
-    /// whole backup is read, and is then switched off and started again. A VM that was deleted is created as it was.
+    /// For an existing VM, the disks are replaced, the configuration is kept, and the snapshots are
+    /// deleted. The VM keeps running until the whole backup has been read, and is then powered off
+    /// and restarted. A deleted VM is recreated.
     ///
-    /// For a day, 'vm snapshot revert VM undo' brings back the replaced disks. Another restore or revert deletes them.
+    /// 'vm snapshot revert VM undo' recovers the replaced disks for one day, or until the next
+    /// restore or revert.
     #[command(
         after_help = "Examples:\n  plasmavmc backup restore web\n  plasmavmc backup restore web --backup 1a2b3c4d --as web-yesterday --start"
     )]
     Restore(RestoreArgs),
-    /// Get single files back: boot a backup in a temporary VM, from which 'guest cp' copies them
+    /// Restore individual files: boot a backup in a temporary VM, then copy files with 'guest cp'
     ///
-    /// The original is not touched. The temporary VM has no network, needs as much room as the original, and is deleted
-    /// after a day.
+    /// The original VM is not affected. The temporary VM has no network, needs the same resources
+    /// as the original, and is deleted after one day.
     #[command(after_help = "Examples:\n  plasmavmc backup open web\n  plasmavmc backup open web --backup 1a2b3c4d")]
     Open(WhichBackup),
-    /// Give a new cluster the networks, users, plans and VMs of a lost one
+    /// Restore the networks, users, backup plans and VMs of a lost cluster into a new one
     ///
-    /// Add the target first, with its key. Nothing that this cluster has is replaced, so the command can be repeated.
-    /// VMs that were on are started: see to it that the old hosts are off.
+    /// Add the backup target first, with its key. Existing objects are not replaced, so the command
+    /// is safe to repeat. VMs that were running are started: make sure that the old hosts are
+    /// powered off.
     #[command(after_help = "Example:\n  plasmavmc backup restore-cluster --from /mnt/nas/vms --key-file nas.key")]
     RestoreCluster {
-        /// Add this repository as a target first
+        /// Add this repository as a backup target first
         #[arg(long, value_name = "URL", requires = "key_file")]
         from: Option<String>,
-        /// The name of the target, as the old cluster had it [default: the only one, or `backups`]
+        /// Name of the backup target in the old cluster [default: the only target, or `backups`]
         #[arg(short, long, value_name = "NAME")]
         target: Option<String>,
         #[command(flatten)]
         access: AccessArgs,
-        /// Leave all VMs with disks switched off
+        /// Do not start VMs that have disks
         #[arg(long)]
         no_start: bool,
     },
-    /// Delete one backup. Its space is freed within two days
+    /// Delete a backup. The space is freed within two days
     #[command(visible_alias = "rm", after_help = "Example:\n  plasmavmc backup delete 1a2b3c4d")]
     Delete {
-        /// Its id, as `backup list` shows it
+        /// Backup ID, as shown by `backup list`
         backup: String,
         #[command(flatten)]
         target: TargetArg,
@@ -166,9 +172,9 @@ pub enum BackupCommand {
 
 #[derive(Debug, Args)]
 pub struct WhichBackup {
-    /// By id, vmid or name. It may be deleted
+    /// Name, vmid or ID of an existing or deleted VM
     pub vm: String,
-    /// Its id, as `backup list` shows it [default: the newest one]
+    /// Backup ID, as shown by `backup list` [default: the latest backup]
     #[arg(long, value_name = "ID")]
     pub backup: Option<String>,
     #[command(flatten)]
@@ -179,16 +185,17 @@ pub struct WhichBackup {
 pub struct RestoreArgs {
     #[command(flatten)]
     pub which: WhichBackup,
-    /// Make another VM with this name and new network addresses, and leave the original alone
+    /// Restore as a new VM with this name and new network addresses; the original is not affected
     #[arg(long = "as", value_name = "NAME")]
     pub new_name: Option<String>,
-    /// The host of a VM that is created [default: the best one]
+    /// Host for a newly created VM [default: automatic placement]
     #[arg(long)]
     pub host: Option<String>,
-    /// You have made sure that the VM's host is off: create the VM on another one, with its name and addresses
+    /// Confirm that the VM's host is powered off, and recreate the VM on another host with the same
+    /// name and addresses
     #[arg(long, conflicts_with = "new_name")]
     pub host_is_dead: bool,
-    /// Start a VM that is created
+    /// Start a newly created VM
     #[arg(long)]
     pub start: bool,
     /// Do not ask for confirmation
@@ -200,61 +207,62 @@ pub struct RestoreArgs {
 
 #[derive(Debug, Args)]
 pub struct AccessArgs {
-    /// The key of a repository that exists; - is standard input
+    /// Key file of an existing repository, or - for standard input
     #[arg(long, value_name = "FILE")]
     pub key_file: Option<PathBuf>,
-    /// For SFTP: the private key that the hosts log in with, without a passphrase
+    /// SFTP: private key that the hosts log in with; must not have a passphrase
     #[arg(long, value_name = "FILE")]
     pub ssh_key: Option<PathBuf>,
-    /// For SFTP: the server's public keys, as ssh-keyscan prints them
+    /// SFTP: the server's public keys, in ssh-keyscan format
     #[arg(long, value_name = "FILE", requires = "ssh_key")]
     pub known_hosts: Option<PathBuf>,
-    /// The server refuses to delete, so the cluster does not try to. 'plasmavmc-backup expire' does it there
+    /// The repository is append-only, so the cluster never deletes from it. Run 'plasmavmc-backup
+    /// expire' on the backup server instead
     #[arg(long)]
     pub append_only: bool,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum TargetCommand {
-    /// Create an encrypted repository in restic's format, or open one that exists
+    /// Add a backup target: create an encrypted restic repository, or use an existing one
     ///
-    /// S3 takes AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_DEFAULT_REGION from the environment. S3 and SFTP need
-    /// rclone on every host.
+    /// For S3, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_DEFAULT_REGION are read from the
+    /// environment. S3 and SFTP require rclone on every host.
     #[command(
         after_help = "Examples:\n  plasmavmc backup target add nas /mnt/nas/vms\n  plasmavmc backup target add vault rest:https://vms:secret@vault:8000/vms --append-only\n  plasmavmc backup target add cloud s3:https://s3.example.org/bucket\n  plasmavmc backup target add far sftp:me@far:vms --ssh-key far.key --known-hosts far.pub"
     )]
     Add {
-        /// What the cluster calls it
+        /// Backup target name
         name: String,
-        /// A directory that every host has mounted, rest:URL, s3:URL/BUCKET or sftp:USER@HOST:PATH
+        /// A directory mounted on every host, rest:URL, s3:URL/BUCKET or sftp:USER@HOST:PATH
         url: String,
         #[command(flatten)]
         access: AccessArgs,
     },
-    /// Show that you have a copy of the key. It is asked for, or read from standard input
+    /// Confirm that you have saved the key. Prompts for the key, or reads it from standard input
     #[command(after_help = "Example:\n  plasmavmc backup target confirm nas")]
     Confirm {
-        /// The target
+        /// Backup target name
         name: String,
     },
-    /// Show the targets
+    /// List backup targets
     #[command(visible_alias = "ls", after_help = "Example:\n  plasmavmc backup target list")]
     List,
-    /// Look for damage in a repository
+    /// Check the integrity of a repository
     #[command(after_help = "Example:\n  plasmavmc backup target check nas --read-data")]
     Check {
-        /// The target
+        /// Backup target name
         name: String,
-        /// Read all data, not only the lists of it
+        /// Verify all data, not only the metadata
         #[arg(long)]
         read_data: bool,
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Forget a target and its key. The repository stays as it is
+    /// Remove a backup target and its key from the cluster. The repository is not modified
     #[command(visible_alias = "rm", after_help = "Example:\n  plasmavmc backup target remove nas")]
     Remove {
-        /// The target
+        /// Backup target name
         name: String,
         /// Do not ask for confirmation
         #[arg(short, long)]
@@ -264,68 +272,68 @@ pub enum TargetCommand {
 
 #[derive(Debug, Subcommand)]
 pub enum PlanCommand {
-    /// Create a plan, or replace it as a whole. VMs without a backup get one at once
+    /// Create or replace a backup plan. VMs without a backup are backed up immediately
     #[command(
         after_help = "Examples:\n  plasmavmc backup plan set nightly\n  plasmavmc backup plan set hourly --label env=prod --every 1h --keep-last 24"
     )]
     Set(PlanArgs),
-    /// Show the plans
+    /// List backup plans
     #[command(visible_alias = "ls", after_help = "Example:\n  plasmavmc backup plan list")]
     List,
-    /// Delete a plan. Its backups stay
+    /// Delete a backup plan. Existing backups are kept
     #[command(
         visible_alias = "rm",
         after_help = "Example:\n  plasmavmc backup plan delete nightly"
     )]
     Delete {
-        /// The plan
+        /// Backup plan name
         name: String,
     },
 }
 
 #[derive(Debug, Args)]
 pub struct PlanArgs {
-    /// The plan
+    /// Backup plan name
     pub name: String,
     #[command(flatten)]
     pub target: TargetArg,
-    /// Only this VM, by name; may be given more than once [default: all, also future ones]
+    /// Only the VM with this name (repeatable) [default: all VMs, including future ones]
     #[arg(long = "vm", value_name = "NAME")]
     pub vms: Vec<String>,
-    /// Only VMs with this label; if given more than once, with all of them
+    /// Only VMs with this label (repeatable; all must match)
     #[arg(short, long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     pub labels: Vec<(String, String)>,
-    /// How often
+    /// Interval between backups
     #[arg(long, value_name = "TIME", default_value = "24h", value_parser = parse_duration)]
     pub every: Duration,
-    /// When one of the backups is due
+    /// Time of day that the schedule is aligned to
     #[arg(long, value_name = "HH:MM", default_value = "02:00", value_parser = parse_time_of_day)]
     pub at: u64,
-    /// The time zone of --at, such as Europe/Berlin [default: that of this machine]
+    /// Time zone for --at, such as Europe/Berlin [default: the local time zone]
     #[arg(long, value_name = "ZONE")]
     pub time_zone: Option<String>,
-    /// Keep so many of the newest backups of each VM
+    /// Number of most recent backups to keep per VM
     #[arg(long, value_name = "N", default_value_t = Keep::USUAL.last)]
     pub keep_last: u32,
-    /// Keep the last one of so many days
+    /// Number of daily backups to keep
     #[arg(long, value_name = "N", default_value_t = Keep::USUAL.daily)]
     pub keep_daily: u32,
-    /// Keep the last one of so many weeks
+    /// Number of weekly backups to keep
     #[arg(long, value_name = "N", default_value_t = Keep::USUAL.weekly)]
     pub keep_weekly: u32,
-    /// Keep the last one of so many months
+    /// Number of monthly backups to keep
     #[arg(long, value_name = "N", default_value_t = Keep::USUAL.monthly)]
     pub keep_monthly: u32,
-    /// Keep the last one of so many years
+    /// Number of yearly backups to keep
     #[arg(long, value_name = "N", default_value_t = Keep::USUAL.yearly)]
     pub keep_yearly: u32,
-    /// How often the newest backup of each VM is booted, to see that it works
+    /// Interval between restore tests, which boot each VM's latest backup
     #[arg(long, value_name = "TIME", default_value = "168h", value_parser = parse_duration)]
     pub test_every: Duration,
-    /// Never boot them
+    /// Disable restore tests
     #[arg(long, conflicts_with = "test_every")]
     pub no_test: bool,
-    /// How many VMs each host works on at the same time
+    /// Number of VMs that each host processes in parallel
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub at_once: u32,
 }
@@ -337,24 +345,27 @@ fn parse_time_of_day(text: &str) -> Result<u64, String> {
         .and_then(|(hours, minutes)| Some((hours.parse().ok()?, minutes.parse().ok()?)));
     match parts {
         Some((hours @ 0_u64..24, minutes @ 0_u64..60)) => Ok(hours * 3600 + minutes * 60),
-        _ => Err("it is no time of day such as 02:30".to_owned()),
+        _ => Err("expected a time of day, such as 02:30".to_owned()),
     }
 }
 
 #[derive(Debug, Subcommand)]
 pub enum ImportCommand {
-    /// Move a VM here from a Proxmox host, with its disks, MAC addresses, UUID and UEFI variables
+    /// Import a VM from a Proxmox host, with its disks, MAC addresses, UUID and UEFI variables
     ///
-    /// The disks are copied while the VM runs there. Then it is shut down, what has changed is sent, and it starts here.
-    /// The original stays as it is, switched off. Everything goes through this machine, and ssh logs in as it usually does.
+    /// The disks are copied while the source VM is running. The source VM is then shut down, the
+    /// remaining changes are copied, and the new VM starts. The source VM stays stopped and is
+    /// otherwise unchanged. All data passes through this machine, using your usual ssh
+    /// configuration.
     #[command(
         after_help = "Examples:\n  plasmavmc import proxmox root@pve1 100\n  plasmavmc import proxmox root@pve1 101 --pool fast --network lan --yes"
     )]
     Proxmox(ProxmoxArgs),
-    /// Make a VM from files on this machine: an OVA or OVF file, a definition of libvirt's, or disks
+    /// Import a VM from local files: an OVA or OVF file, libvirt domain XML, or disk images
     ///
-    /// The original has to be off, and is only read. This machine needs qemu-img. A guest from VMware, VirtualBox or
-    /// Hyper-V gets SATA disks and e1000 cards. A cloud image has no drivers for those, and needs --virtio.
+    /// The source VM must be stopped, and is not modified. Requires qemu-img on this machine.
+    /// Guests from VMware, VirtualBox or Hyper-V get SATA disks and e1000 network cards. Cloud
+    /// images have no drivers for these and require --virtio.
     #[command(
         after_help = "Examples:\n  plasmavmc import file appliance.ova\n  plasmavmc import file web.xml\n  plasmavmc import file system.vmdk data.vmdk --name shop --memory 4G --uefi"
     )]
@@ -363,19 +374,20 @@ pub enum ImportCommand {
 
 #[derive(Debug, Args)]
 pub struct FileArgs {
-    /// One .ova, .ovf or .xml (of 'virsh dumpxml'), or the disks of one VM: .vmdk, .vdi, .vhd, .vhdx, .qcow2, .raw, .img
+    /// One .ova, .ovf or .xml (from 'virsh dumpxml'), or the disks of one VM: .vmdk, .vdi, .vhd,
+    /// .vhdx, .qcow2, .raw, .img
     #[arg(value_name = "FILE", required = true)]
     pub files: Vec<PathBuf>,
-    /// Instead of the number in the file
+    /// Number of vCPUs; overrides the file
     #[arg(long, value_name = "N")]
     pub vcpus: Option<u32>,
-    /// Instead of the size in the file, such as 4G
+    /// Memory, such as 4G; overrides the file
     #[arg(long, value_name = "SIZE", value_parser = parse_size_mb)]
     pub memory: Option<u64>,
-    /// The guest boots with UEFI
+    /// Boot with UEFI
     #[arg(long)]
     pub uefi: bool,
-    /// The guest has virtio drivers, so give it these faster disks and cards
+    /// Use faster virtio disks and network cards; requires virtio drivers in the guest
     #[arg(long)]
     pub virtio: bool,
     #[command(flatten)]
@@ -384,10 +396,10 @@ pub struct FileArgs {
 
 #[derive(Debug, Args)]
 pub struct ProxmoxArgs {
-    /// The host that has the VM, for ssh
+    /// SSH destination of the Proxmox host
     #[arg(value_name = "root@HOST")]
     pub login: String,
-    /// The number of the VM there
+    /// VM ID in Proxmox
     pub id: u32,
     #[command(flatten)]
     pub arrival: ArrivalArgs,
@@ -396,25 +408,26 @@ pub struct ProxmoxArgs {
     pub yes: bool,
 }
 
-/// What an imported VM is here.
+/// Settings of the imported VM.
 #[derive(Debug, Args)]
 pub struct ArrivalArgs {
-    /// Its name here [default: as there]
+    /// Name of the new VM [default: the original name]
     #[arg(long)]
     pub name: Option<String>,
-    /// The pool for its disks
+    /// Pool for the disks
     #[arg(long, default_value = "default")]
     pub pool: String,
-    /// The host for it [default: the best one]
+    /// Destination host [default: automatic placement]
     #[arg(long)]
     pub host: Option<String>,
-    /// Connect all its cards to this network [default: lan for those on a bridge, otherwise private]
+    /// Connect all network cards to this network [default: lan for bridged cards, otherwise
+    /// private]
     #[arg(long, value_name = "NAME")]
     pub network: Option<String>,
-    /// Import it although it has a TPM or devices of its host, which are left out
+    /// Import the VM without its TPM and host devices
     #[arg(long)]
     pub without_devices: bool,
-    /// Leave it switched off here
+    /// Do not start the imported VM
     #[arg(long)]
     pub no_start: bool,
 }

@@ -26,7 +26,7 @@ pub struct ApplyFilesArgs {
 
 #[derive(Debug, Args)]
 pub struct SourceArgs {
-    /// Files in YAML or JSON, and folders with such files; - is standard input
+    /// YAML or JSON files, directories of such files, or - for standard input
     #[arg(short, long = "file", value_name = "FILE|DIR", required = true, num_args = 1..)]
     pub files: Vec<PathBuf>,
 }
@@ -36,32 +36,33 @@ pub struct ApplyArgs {
     /// Do not ask for confirmation
     #[arg(short, long)]
     pub yes: bool,
-    /// Delete what an earlier version of this environment created, and that is no longer declared
+    /// Delete objects that this environment created but no longer declares
     #[arg(long)]
     pub prune: bool,
-    /// Also delete the disks of VMs that are no longer declared; they are kept otherwise
+    /// Also delete the disks of pruned VMs, which are kept by default
     #[arg(long, requires = "prune")]
     pub delete_disks: bool,
-    /// Allow deleting these VMs with their disks and creating them again, if they cannot be changed otherwise
+    /// Allow deleting and recreating these VMs, including their disks, if they cannot be updated in
+    /// place
     #[arg(long, value_name = "VM", num_args = 1..)]
     pub rebuild: Vec<String>,
-    /// Restart VMs with changes that take effect at the next start, one after the other
+    /// Restart VMs that have pending changes, one at a time
     #[arg(long)]
     pub restart: bool,
-    /// Take a snapshot first of each VM with disks that changes, or that a script runs in
+    /// Take a snapshot of each VM with disks before changing it or running a script in it
     #[arg(long)]
     pub snapshot: bool,
-    /// Pull the plug of VMs that have to stop, and that cannot be asked or do not power off
+    /// Force off VMs that must stop but cannot be shut down gracefully
     #[arg(long)]
     pub force: bool,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum EnvironmentCommand {
-    /// Show the environments, and what they created
+    /// List environments and their objects
     #[command(visible_alias = "ls", after_help = "Example:\n  plasmavmc environment list")]
     List,
-    /// Forget what belongs to an environment; its objects stay
+    /// Stop tracking an environment; its objects are kept
     #[command(after_help = "Example:\n  plasmavmc environment forget shop")]
     Forget { name: String },
 }

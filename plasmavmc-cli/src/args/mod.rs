@@ -59,7 +59,7 @@ Examples:
   plasmavmc vm stop web
   plasmavmc --server 10.0.0.1:50051,10.0.0.2:50051 cluster status";
 
-/// The command line of PlasmaVMC: virtual machines on a handful of hosts
+/// Manage virtual machines on a PlasmaVMC cluster
 #[derive(Debug, Parser)]
 #[command(
     name = "plasmavmc",
@@ -77,9 +77,11 @@ pub struct Cli {
 
 #[derive(Debug, Clone, Args)]
 pub struct Global {
-    /// Servers to connect to; any server of the cluster will do, and the next is tried if one does not answer
+    /// Servers to connect to; any server in the cluster works, and the next is tried if one does
+    /// not respond
     ///
-    /// By default those of the cluster that you are logged in to, or else the server of this machine.
+    /// Defaults to the servers of the cluster that you are logged in to, otherwise the local
+    /// server.
     #[arg(
         short,
         long = "server",
@@ -90,7 +92,7 @@ pub struct Global {
         help_heading = "Global options"
     )]
     pub servers: Vec<String>,
-    /// On a host: the directory with the keys by which root reaches the other hosts
+    /// On a host: directory with the keys that root uses to connect to other hosts
     #[arg(
         long,
         global = true,
@@ -100,9 +102,9 @@ pub struct Global {
         help_heading = "Global options"
     )]
     pub authority: PathBuf,
-    /// How long to wait for a response and for the end of the action (500ms, 30s, 5m)
+    /// Timeout for the response and for the operation to finish (500ms, 30s, 5m)
     ///
-    /// By default a response may take 30 seconds, and an action as long as the cluster allows.
+    /// Defaults to 30 seconds for a response, and to the cluster's own time limit for an operation.
     #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration, help_heading = "Global options")]
     pub timeout: Option<Duration>,
     /// Output format
@@ -111,18 +113,19 @@ pub struct Global {
         long,
         global = true,
         value_enum,
-        value_name = "FORM",
+        value_name = "FORMAT",
         default_value = "table",
         help_heading = "Global options"
     )]
     pub output: Form,
-    /// No colours (as NO_COLOR does)
+    /// Disable colored output (same as NO_COLOR)
     #[arg(long, global = true, action = ArgAction::SetTrue, help_heading = "Global options")]
     pub no_color: bool,
-    /// Print only the requested data, and only the ids of VMs
+    /// Print only the requested data; for VMs, only their IDs
     #[arg(short, long, global = true, action = ArgAction::SetTrue, help_heading = "Global options")]
     pub quiet: bool,
-    /// Makes it safe to repeat a change: the cluster applies the same id only once. Random if not given
+    /// Idempotency key: a change with the same ID is applied only once, so it is safe to retry
+    /// [default: random]
     #[arg(long, global = true, value_name = "ID", value_parser = parse_request_id, help_heading = "Global options")]
     pub request_id: Option<String>,
 }
@@ -130,15 +133,15 @@ pub struct Global {
 fn parse_request_id(text: &str) -> Result<String, String> {
     match text.len() {
         1..=128 => Ok(text.to_owned()),
-        length => Err(format!("it has {length} bytes; 1 to 128 are allowed")),
+        length => Err(format!("must be 1 to 128 bytes long, got {length}")),
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Form {
-    /// For people
+    /// Human-readable output
     Table,
-    /// For programs: an object or a list; commands without an end (watch, events) print one object per line
+    /// A JSON object or list; streaming commands (watch, events) print one object per line
     Json,
     /// Same content as json, in YAML
     Yaml,
@@ -146,136 +149,138 @@ pub enum Form {
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Virtual machines
+    /// Manage virtual machines
     #[command(subcommand, after_help = "Example:\n  plasmavmc vm list")]
     Vm(VmCommand),
-    /// What happens inside of VMs, through the guest agent
+    /// Manage guests through the guest agent
     #[command(subcommand, after_help = "Example:\n  plasmavmc guest status web")]
     Guest(GuestCommand),
-    /// Hosts that run VMs
+    /// Manage hosts
     #[command(subcommand, after_help = "Example:\n  plasmavmc host list")]
     Host(HostCommand),
-    /// Images, from which the disks of VMs are made
+    /// Manage images
     #[command(subcommand, after_help = "Example:\n  plasmavmc image pull debian-12")]
     Image(ImageCommand),
-    /// The disks of VMs, as files in the pools
+    /// Manage volumes, the files that store VM disks
     #[command(subcommand, after_help = "Example:\n  plasmavmc volume list")]
     Volume(VolumeCommand),
-    /// Backups of VMs and of the cluster
+    /// Back up and restore VMs and the cluster
     #[command(subcommand, after_help = "Example:\n  plasmavmc backup status")]
     Backup(BackupCommand),
-    /// Move VMs here from other systems
+    /// Import VMs from other systems
     #[command(
         subcommand,
         after_help = "Examples:\n  plasmavmc import proxmox root@pve1 100\n  plasmavmc import file appliance.ova"
     )]
     Import(ImportCommand),
-    /// Directories for disks on the hosts
+    /// Show storage pools
     #[command(subcommand, after_help = "Example:\n  plasmavmc pool list")]
     Pool(PoolCommand),
-    /// Networks that VMs connect to by name
+    /// Manage networks
     #[command(subcommand, after_help = "Example:\n  plasmavmc network list")]
     Network(NetworkCommand),
-    /// The cluster of the hosts
+    /// Manage the cluster
     #[command(subcommand, after_help = "Example:\n  plasmavmc cluster status")]
     Cluster(ClusterCommand),
-    /// People and programs that use the cluster from other machines
+    /// Manage users
     #[command(subcommand, after_help = "Example:\n  plasmavmc user list")]
     User(UserCommand),
-    /// Show what `apply` would change; exit status 8 if there is anything
+    /// Show what `apply` would change; exit status 8 if there are changes
     #[command(after_help = "Examples:\n  plasmavmc diff -f shop.yaml\n  plasmavmc diff -f ./shop --prune")]
     Diff(DiffArgs),
-    /// Give the cluster the images, networks and VMs that files declare
+    /// Create or update the images, networks and VMs declared in files
     ///
-    /// Shows first what will change, and asks. If the cluster already has everything, nothing happens.
+    /// Shows the planned changes and asks for confirmation. Does nothing if the cluster is already
+    /// up to date.
     #[command(
         after_help = "Examples:\n  plasmavmc apply -f shop.yaml\n  plasmavmc apply -f ./shop --prune --yes\n  plasmavmc apply -f shop.yaml --rebuild db"
     )]
     Apply(ApplyFilesArgs),
-    /// Print objects of the cluster as a file for `apply`
+    /// Export cluster objects as a file for `apply`
     #[command(
         after_help = "Examples:\n  plasmavmc export > cluster.yaml\n  plasmavmc export vm web network backend > web.yaml"
     )]
     Export {
-        /// vm NAME, network NAME or image NAME, several if needed; everything if none is given
+        /// One or more of vm NAME, network NAME or image NAME [default: all objects]
         #[arg(value_name = "KIND NAME")]
         objects: Vec<String>,
     },
-    /// Environments: objects that were created together by `apply`
+    /// Manage environments: groups of objects created by `apply`
     #[command(
         subcommand,
         visible_alias = "env",
         after_help = "Example:\n  plasmavmc environment list"
     )]
     Environment(EnvironmentCommand),
-    /// Print the JSON Schema of the files for `apply`, for editors
+    /// Print the JSON Schema of environment files, for use in editors
     #[command(after_help = "Example:\n  plasmavmc schema > plasmavmc.schema.json")]
     Schema,
-    /// Install the updates of guests, one VM after the other, and stop at the first failure
+    /// Install guest updates, one VM at a time, stopping at the first failure
     #[command(
         after_help = "Examples:\n  plasmavmc patch --dry-run\n  plasmavmc patch web db\n  plasmavmc patch --label env=prod --parallel 2 --reboot=never"
     )]
     Patch(PatchArgs),
-    /// Turn definitions of VMs from other systems into an environment file, and say what is different here
+    /// Convert VM definitions from other systems into an environment file, and report the
+    /// differences
     #[command(
         after_help = "Examples:\n  plasmavmc convert /etc/pve/qemu-server/100.conf\n  plasmavmc convert 100.conf 101.conf > shop.yaml\n  plasmavmc convert --from json vms.json > shop.yaml"
     )]
     Convert(ConvertArgs),
-    /// Applications in containers, each in a VM of its own
+    /// Run container applications, each in its own VM
     #[command(subcommand, after_help = "Example:\n  plasmavmc app create compose.yaml")]
     App(AppCommand),
-    /// Use a cluster from this machine, as one of its users
+    /// Log in to a cluster
     #[command(
         after_help = "Examples:\n  plasmavmc login alice.Zk3v...@10.0.0.1:50051\n  plasmavmc login -\n  plasmavmc login --web"
     )]
     Login {
-        /// The line that `plasmavmc user add` printed; - reads it from standard input
+        /// Invitation printed by `plasmavmc user add`, or - for standard input
         #[arg(required_unless_present = "web")]
         invitation: Option<String>,
-        /// Print a link that opens the web page as you. It works once, within 15 minutes
+        /// Print a single-use login link for the web UI, valid for 15 minutes
         #[arg(long, conflicts_with = "invitation")]
         web: bool,
     },
-    /// Be told by mail or webhook when something needs you
+    /// Manage email and webhook alerts
     #[command(subcommand, after_help = "Example:\n  plasmavmc alert show")]
     Alert(AlertCommand),
-    /// Forget the login
+    /// Log out of the cluster
     #[command(after_help = "Example:\n  plasmavmc logout")]
     Logout,
-    /// Show who you are for the cluster, and your role
+    /// Show the current user and role
     #[command(after_help = "Example:\n  plasmavmc whoami")]
     Whoami,
-    /// Long-running operations: show, wait for, cancel
+    /// List, wait for or cancel long-running operations
     #[command(subcommand, after_help = "Example:\n  plasmavmc op list")]
     Op(OpCommand),
-    /// Show past events, and with -f new ones
+    /// Show past events, or follow new ones with -f
     #[command(
         after_help = "Examples:\n  plasmavmc events\n  plasmavmc events -f --vm web\n  plasmavmc events --by alice"
     )]
     Events(EventsArgs),
-    /// Show where the VMs would run if a host died now
+    /// Show where VMs would run after a host failure
     #[command(after_help = "Example:\n  plasmavmc whatif --lose h1")]
     Whatif {
-        /// The host, by id or name
+        /// Host name or ID
         #[arg(long, value_name = "HOST")]
         lose: String,
     },
-    /// Read the store of the cluster, for troubleshooting only
+    /// Read the cluster's key-value store, for troubleshooting only
     #[command(subcommand, after_help = "Example:\n  plasmavmc kv list /vms/ --keys-only")]
     Kv(KvCommand),
     /// Check this machine and the connection to the cluster
     #[command(after_help = "Examples:\n  plasmavmc doctor\n  sudo plasmavmc doctor --dir /var/lib/plasmavmc")]
     Doctor(DoctorArgs),
-    /// Collect what a supporter needs to see, without secrets, in one .tar
+    /// Collect diagnostic information, without secrets, into a .tar file
     #[command(after_help = "Example:\n  plasmavmc support-bundle --to /tmp/plasmavmc-support.tar")]
     SupportBundle(BundleArgs),
-    /// Completions for a shell
+    /// Generate shell completions
     #[command(after_help = "Example:\n  plasmavmc completions bash > /etc/bash_completion.d/plasmavmc")]
     Completions { shell: clap_complete::Shell },
-    /// Manual pages
+    /// Generate man pages
     #[command(after_help = "Example:\n  plasmavmc man /usr/local/share/man/man1")]
     Man {
-        /// Directory to write them to; created if it does not exist
+        /// Output directory; created if it does not exist
         dir: PathBuf,
     },
 }

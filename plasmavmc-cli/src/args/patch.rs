@@ -7,16 +7,16 @@ use crate::parse::{parse_label, parse_vm};
 
 #[derive(Debug, Args)]
 pub struct PatchArgs {
-    /// By id, vmid or name; all VMs if none is given
+    /// VM names, vmids or IDs [default: all VMs]
     #[arg(value_name = "VM", value_parser = parse_vm)]
     pub vms: Vec<String>,
-    /// Only VMs with this label; if given more than once, with all of them
+    /// Only VMs with this label (repeatable; all must match)
     #[arg(short, long = "label", value_name = "KEY=VALUE", value_parser = parse_label, conflicts_with = "vms")]
     pub labels: Vec<(String, String)>,
-    /// Show what would be done, and what forbids it; installs nothing
+    /// Show the plan and anything that blocks it, without installing updates
     #[arg(long)]
     pub dry_run: bool,
-    /// How many VMs at once; one that depends on others still waits for them
+    /// Number of VMs to patch in parallel; VMs still wait for their dependencies
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=32))]
     pub parallel: u8,
     /// Take a snapshot of each VM first
@@ -31,9 +31,9 @@ pub struct PatchArgs {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum RebootWhen {
-    /// If an update takes effect only then, such as a new kernel
+    /// If an update requires a reboot, such as a new kernel
     IfNeeded,
-    /// Leave it to you; the report names the VMs that need it
+    /// Do not reboot; the report lists the VMs that require a reboot
     Never,
     /// After every update
     Always,

@@ -139,7 +139,10 @@ fn a_command_that_names_no_vm_is_refused() {
             assert_eq!(error.exit_code(), 2, "{line}");
         }
         let nobody = Cli::try_parse_from(["plasmavmc", "vm", command, ""]).expect_err(command);
-        assert!(nobody.to_string().contains("give an id, a vmid or a name"), "{nobody}");
+        assert!(
+            nobody.to_string().contains("expected an id, a vmid or a name"),
+            "{nobody}"
+        );
     }
 }
 
@@ -153,9 +156,9 @@ fn what_is_wrong_on_the_command_line_is_a_usage_error_that_says_why() {
         ("plasmavmc vm reboot web --check nginx", "service=nginx"),
         ("plasmavmc patch --parallel 0", "0 is not in"),
         ("plasmavmc vm stop web --forse", "--force"),
-        ("plasmavmc vm create web --memory 512", "write 512M or 512G"),
+        ("plasmavmc vm create web --memory 512", "use 512M or 512G"),
         ("plasmavmc vm create web --disk path=/x", "add size=10G"),
-        ("plasmavmc vm create web --nic br0", "\"br0\" is unknown"),
+        ("plasmavmc vm create web --nic br0", "unknown option \"br0\""),
         ("plasmavmc vm create web --size 10G", "--image"),
         ("plasmavmc vm create web --expose 80", "such as 8080:80"),
         (
@@ -186,8 +189,8 @@ fn what_is_wrong_on_the_command_line_is_a_usage_error_that_says_why() {
             "plasmavmc vm update web --protected --unprotected",
             "cannot be used with",
         ),
-        ("plasmavmc volume delete web-root", "write POOL/NAME"),
-        ("plasmavmc op get 1", "named by its id"),
+        ("plasmavmc volume delete web-root", "expected POOL/NAME"),
+        ("plasmavmc op get 1", "expected an operation ID"),
         ("plasmavmc cluster join", "<INVITATION>"),
         ("plasmavmc login", "<INVITATION>"),
         ("plasmavmc user add alice", "--role"),
@@ -200,9 +203,9 @@ fn what_is_wrong_on_the_command_line_is_a_usage_error_that_says_why() {
         ),
         ("plasmavmc cluster set-timings", "--failover-after"),
         ("plasmavmc cluster set-timings --heartbeat fast", "--heartbeat"),
-        ("plasmavmc cluster set-timings --heartbeat 0s", "more than nothing"),
+        ("plasmavmc cluster set-timings --heartbeat 0s", "greater than zero"),
         ("plasmavmc cluster set-timings 4s", "unexpected argument '4s'"),
-        ("plasmavmc --timeout 0s vm list", "more than nothing"),
+        ("plasmavmc --timeout 0s vm list", "greater than zero"),
         ("plasmavmc -o xml vm list", "table, json, yaml"),
     ];
     for (line, says) in table {

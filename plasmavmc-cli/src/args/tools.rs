@@ -8,25 +8,26 @@ use crate::parse::parse_vm;
 
 #[derive(Debug, Subcommand)]
 pub enum OpCommand {
-    /// Show running operations, and with --all finished ones too
+    /// List operations in progress; --all includes finished ones
     #[command(
         visible_alias = "ls",
         after_help = "Examples:\n  plasmavmc op list\n  plasmavmc op ls --vm web --all"
     )]
     List(OpListArgs),
-    /// Show one operation
+    /// Show details of an operation
     #[command(after_help = "Example:\n  plasmavmc op get 6f1c1c5e-7a52-4a55-9d8b-0e6f5a3c2b11")]
     Get {
         #[arg(value_parser = parse_op)]
         id: String,
     },
-    /// Cancel a migration, the pull of an image, or an operation that has not started; if it was to start a VM, the VM stays off
+    /// Cancel a migration, an image pull or a queued operation; a cancelled start leaves the VM
+    /// stopped
     #[command(after_help = "Example:\n  plasmavmc op cancel 6f1c1c5e-7a52-4a55-9d8b-0e6f5a3c2b11")]
     Cancel {
         #[arg(value_parser = parse_op)]
         id: String,
     },
-    /// Wait until an operation ends, and exit with its result
+    /// Wait for an operation to finish, and exit with its result
     #[command(after_help = "Example:\n  plasmavmc op wait 6f1c1c5e-7a52-4a55-9d8b-0e6f5a3c2b11 --timeout 5m")]
     Wait {
         #[arg(value_parser = parse_op)]
@@ -37,18 +38,18 @@ pub enum OpCommand {
 fn parse_op(text: &str) -> Result<String, String> {
     let id = uuid::Uuid::try_parse(text);
     id.map(|id| id.to_string())
-        .map_err(|_| "an operation is named by its id; see plasmavmc op list".to_owned())
+        .map_err(|_| "expected an operation ID; see plasmavmc op list".to_owned())
 }
 
 #[derive(Debug, Args)]
 pub struct OpListArgs {
-    /// Only operations of this VM, by id, vmid or name
+    /// Only operations on this VM (name, vmid or ID)
     #[arg(long, value_name = "VM", value_parser = parse_vm)]
     pub vm: Option<String>,
     /// Also show finished operations
     #[arg(short, long)]
     pub all: bool,
-    /// Show at most this many
+    /// Maximum number of results
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
     pub limit: u32,
 }
@@ -61,13 +62,14 @@ pub struct EventsArgs {
     /// Only events after this revision
     #[arg(long, value_name = "REVISION")]
     pub from: Option<u64>,
-    /// Only events of this VM, by id, vmid or name
+    /// Only events for this VM (name, vmid or ID)
     #[arg(long, value_name = "VM", value_parser = parse_vm)]
     pub vm: Option<String>,
-    /// Only events of this host
+    /// Only events for this host
     #[arg(long, value_name = "HOST")]
     pub host: Option<String>,
-    /// Only what this user did or was refused: NAME, 'root on HOST' or 'host HOST'; for admins
+    /// Only actions by this user, including denied ones: NAME, 'root on HOST' or 'host HOST'
+    /// (admins only)
     #[arg(long, value_name = "USER")]
     pub by: Option<String>,
 }
@@ -78,24 +80,24 @@ pub enum KvCommand {
     #[command(after_help = "Example:\n  plasmavmc kv get /cluster/config")]
     Get {
         key: String,
-        /// Show what the contacted server knows
+        /// Read the contacted server's local state, which can be outdated
         #[arg(long)]
         stale: bool,
     },
-    /// Show the keys under a prefix
+    /// List the keys under a prefix
     #[command(
         visible_alias = "ls",
         after_help = "Examples:\n  plasmavmc kv list / --keys-only\n  plasmavmc kv ls /vms/ -o json"
     )]
     List {
         prefix: String,
-        /// Without their values
+        /// Omit the values
         #[arg(long)]
         keys_only: bool,
-        /// Show what the contacted server knows
+        /// Read the contacted server's local state, which can be outdated
         #[arg(long)]
         stale: bool,
-        /// Show at most this many
+        /// Maximum number of results
         #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
         limit: u32,
     },
@@ -103,7 +105,7 @@ pub enum KvCommand {
 
 #[derive(Debug, Args)]
 pub struct DoctorArgs {
-    /// The directory whose disk is measured: the data directory of the server
+    /// Server data directory, used to measure disk latency
     #[arg(long, value_name = "DIR", default_value = "/var/lib/plasmavmc")]
     pub dir: PathBuf,
     /// Check only this machine, not the cluster
@@ -113,7 +115,7 @@ pub struct DoctorArgs {
 
 #[derive(Debug, Args)]
 pub struct BundleArgs {
-    /// The file to write; by default plasmavmc-support-TIME.tar in the current directory
+    /// Output file [default: plasmavmc-support-TIME.tar in the current directory]
     #[arg(long, value_name = "FILE")]
     pub to: Option<PathBuf>,
 }

@@ -8,31 +8,32 @@ use crate::parse::{parse_label, parse_size_mb};
 
 #[derive(Debug, Subcommand)]
 pub enum UserCommand {
-    /// Add a user, and print the line by which they log in
+    /// Add a user and print their login command
     #[command(
         after_help = "Examples:\n  plasmavmc user add alice --role operator\n  plasmavmc user add prometheus --role viewer --valid 1year\n  plasmavmc user add bob --role operator --only owner=bob --max-vms 5 --max-memory 8G --max-disk 200G"
     )]
     Add {
-        /// For example alice
+        /// User name, such as alice
         name: String,
-        /// What the user may do
+        /// Role of the user
         #[arg(long, value_enum)]
         role: RoleArg,
-        /// How long the user is valid; if not given, until it is removed
+        /// Time until the user expires [default: never]
         #[arg(long, value_name = "TIME", value_parser = parse_validity)]
         valid: Option<Duration>,
-        /// Show the user only VMs with this label. VMs that the user creates get it
+        /// Restrict the user to VMs with this label, which is added to the VMs that they create
         #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
         only: Option<(String, String)>,
         #[command(flatten)]
         quota: QuotaArgs,
     },
-    /// Show all users and their roles
+    /// List users and their roles
     #[command(visible_alias = "ls", after_help = "Example:\n  plasmavmc user list")]
     List,
-    /// Set the password with which a user logs in to the web page
+    /// Set a user's password for the web UI
     ///
-    /// It is asked for, or read from standard input. Users set their own, and admins any. The user's logins in browsers end.
+    /// Prompts for the password, or reads it from standard input. Users can set their own password,
+    /// and admins can set any. The user is logged out of all browsers.
     #[command(after_help = "Examples:\n  plasmavmc user password alice\n  plasmavmc user password alice --none")]
     Password {
         name: String,
@@ -40,7 +41,7 @@ pub enum UserCommand {
         #[arg(long)]
         none: bool,
     },
-    /// Remove a user, who can do nothing in the cluster from then on
+    /// Remove a user and revoke their access
     #[command(visible_alias = "rm", after_help = "Example:\n  plasmavmc user remove alice")]
     Remove { name: String },
 }
@@ -48,33 +49,33 @@ pub enum UserCommand {
 // Without a doc comment, which would become the help text of the command.
 #[derive(Debug, Clone, Args)]
 pub struct QuotaArgs {
-    /// The most VMs with this label
+    /// Quota: maximum number of VMs with the --only label
     #[arg(long, value_name = "COUNT", requires = "only", value_parser = clap::value_parser!(u64).range(1..))]
     pub max_vms: Option<u64>,
-    /// The most memory of these VMs together
+    /// Quota: total memory of these VMs
     #[arg(long, value_name = "SIZE", requires = "only", value_parser = parse_quota_mb)]
     pub max_memory: Option<u64>,
-    /// The most space for the disks of these VMs together; each snapshot counts as much as its disks
+    /// Quota: total disk space of these VMs; each snapshot is counted at the full size of its disks
     #[arg(long, value_name = "SIZE", requires = "only", value_parser = parse_quota_mb)]
     pub max_disk: Option<u64>,
-    /// A network that the user may connect VMs to; may be repeated. Default: private
+    /// Network that the user can connect VMs to (repeatable) [default: private]
     #[arg(long, value_name = "NAME", requires = "only")]
     pub network: Vec<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum RoleArg {
-    /// Sees VMs, hosts and events
+    /// Can view VMs, hosts and events
     Viewer,
-    /// Also creates, changes and uses VMs, but reaches no files, kernels or bridges of the hosts
+    /// Can also create, change and use VMs, without access to host files, kernels or bridges
     Operator,
-    /// Everything
+    /// Full access
     Admin,
 }
 
 fn parse_quota_mb(text: &str) -> Result<u64, String> {
     match parse_size_mb(text)? {
-        0 => Err("at least 1M is needed".to_owned()),
+        0 => Err("must be at least 1M".to_owned()),
         mb => Ok(mb),
     }
 }
@@ -82,7 +83,7 @@ fn parse_quota_mb(text: &str) -> Result<u64, String> {
 fn parse_validity(text: &str) -> Result<Duration, String> {
     match humantime::parse_duration(text) {
         Ok(time) if time.as_secs() > 0 => Ok(time),
-        Ok(_) => Err("at least a second is needed".to_owned()),
-        Err(error) => Err(format!("{error}; write 12h, 30days or 1year")),
+        Ok(_) => Err("must be at least a second".to_owned()),
+        Err(error) => Err(format!("{error}; expected a duration such as 12h, 30days or 1year")),
     }
 }

@@ -4,7 +4,7 @@ use clap::Subcommand;
 
 #[derive(Debug, Subcommand)]
 pub enum VolumeCommand {
-    /// Show the disks in the pools and their VMs, also disks that no VM has any more
+    /// List volumes and their VMs, including unattached volumes
     #[command(
         visible_alias = "ls",
         after_help = "Examples:\n  plasmavmc volume list\n  plasmavmc volume list --pool default --host h1"
@@ -17,10 +17,10 @@ pub enum VolumeCommand {
         #[arg(long, value_name = "HOST")]
         host: Option<String>,
     },
-    /// Delete volumes that no VM has any more
+    /// Delete unattached volumes
     ///
-    /// `plasmavmc volume list` shows their names. The disks of a VM are deleted with it. To delete one of them earlier,
-    /// remove it from the VM first, with `plasmavmc vm update VM --remove DISK`.
+    /// `plasmavmc volume list` shows their names. A VM's disks are deleted with the VM. To delete a
+    /// single disk, first detach it with `plasmavmc vm update VM --remove DISK`.
     #[command(
         visible_alias = "rm",
         after_help = "Example:\n  plasmavmc volume delete default/web-root.6f1c1c5e-7a52-4a55-9d8b-0e6f5a3c2b11"
@@ -37,6 +37,6 @@ pub enum VolumeCommand {
 fn parse_volume(text: &str) -> Result<(String, String), String> {
     match text.split_once('/') {
         Some((pool, name)) if !pool.is_empty() && !name.is_empty() => Ok((pool.to_owned(), name.to_owned())),
-        _ => Err("write POOL/NAME, as `plasmavmc volume list` shows them".to_owned()),
+        _ => Err("expected POOL/NAME, as shown by `plasmavmc volume list`".to_owned()),
     }
 }

@@ -12,7 +12,7 @@ const MAX_BYTES: u64 = 16 * 1024 * 1024;
 /// The text at `/metrics`, or why it could not be read.
 pub async fn fetch(server: &Server) -> Result<String, String> {
     let answer = tokio::time::timeout(WITHIN, get(server)).await;
-    let answer = answer.map_err(|_| format!("no answer within {} s", WITHIN.as_secs()))?;
+    let answer = answer.map_err(|_| format!("timed out after {} s", WITHIN.as_secs()))?;
     body_of(&answer.map_err(|error| error.to_string())?)
 }
 
@@ -30,12 +30,12 @@ async fn get(server: &Server) -> std::io::Result<String> {
 }
 
 fn body_of(answer: &str) -> Result<String, String> {
-    let (head, body) = answer.split_once("\r\n\r\n").ok_or("the answer is no HTTP")?;
+    let (head, body) = answer.split_once("\r\n\r\n").ok_or("invalid HTTP response")?;
     let status = head.lines().next().unwrap_or_default();
     if status.split(' ').nth(1) == Some("200") {
         Ok(body.to_owned())
     } else {
-        Err(format!("answered {status}"))
+        Err(format!("unexpected response: {status}"))
     }
 }
 

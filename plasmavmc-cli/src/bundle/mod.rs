@@ -42,7 +42,7 @@ pub async fn run(context: &Context, args: BundleArgs) -> Result<(), Failure> {
     tokio::fs::write(&to, bytes).await.map_err(failure)?;
     if missing > 0 {
         context.screen.note(&format!(
-            "{missing} parts could not be had; missing.txt in the bundle says why"
+            "{missing} parts could not be collected; see missing.txt in the bundle"
         ));
     }
     print(&to.display().to_string())
@@ -66,7 +66,7 @@ impl Bundle {
             servers.join(",")
         );
         self.add("version.txt", &version);
-        let status = client.ask("ask how the cluster is", ClusterStatusRequest {}).await;
+        let status = client.ask("get the cluster status", ClusterStatusRequest {}).await;
         self.part("status.json", status.map(|status| node_of(&status)));
         // With `stale`, a server that is cut off still returns what it knows.
         let hosts = client.ask("list hosts", ListHostsRequest { stale: true }).await;

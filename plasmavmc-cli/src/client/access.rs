@@ -81,8 +81,8 @@ async fn connect_locally(address: &str, owner: Option<u32>) -> io::Result<UnixSt
             return Ok(stream);
         }
         failure = io::Error::other(format!(
-            "the program that listens there belongs to uid {user}, and is not trusted; if it is a server, run this \
-             command as that user, or log in"
+            "the process listening on this port belongs to uid {user} and is not trusted; if it \
+             is plasmavmc-server, run this command as that user, or log in"
         ));
     }
     Err(failure)
@@ -144,7 +144,7 @@ impl Access {
         let tls = connects_to(login.authority).map_err(cannot_encrypt)?;
         let secret = format!("Bearer {}.{}", login.id, login.secret.reveal());
         let secret = AsciiMetadataValue::try_from(secret);
-        let mut secret = secret.map_err(|_| Failure::Usage("the invitation is damaged; copy it again".to_owned()))?;
+        let mut secret = secret.map_err(|_| Failure::Usage("the invitation is malformed; copy it again".to_owned()))?;
         secret.set_sensitive(true);
         Ok(Self {
             transport: Transport::Tls(tls),
@@ -196,7 +196,7 @@ impl Access {
 }
 
 fn cannot_encrypt(error: IdentityError) -> Failure {
-    Failure::io("encrypt connections", io::Error::other(error))
+    Failure::io("set up TLS", io::Error::other(error))
 }
 
 /// The id of the host with these keys, by which the cluster logs who called.
@@ -220,11 +220,11 @@ async fn connect_securely(address: &str, tls: Arc<ClientConfig>) -> io::Result<T
         let reason = error.get_ref().and_then(|reason| reason.downcast_ref::<TlsError>());
         io::Error::other(match reason {
             Some(TlsError::InvalidCertificate(_)) => {
-                "the server there belongs to another cluster, or its key was replaced: then log in with a new line \
-                 from 'plasmavmc user add' on a host"
+                "the server belongs to another cluster, or the cluster key was replaced; in that \
+                 case, log in with a new invitation from 'plasmavmc user add' on a host"
                     .to_owned()
             }
-            _ => format!("no encrypted connection ({error}); does the server there belong to a cluster?"),
+            _ => format!("TLS handshake failed ({error}); check that the server belongs to a cluster"),
         })
     })
 }

@@ -58,7 +58,8 @@ impl Client {
         match self.servers.as_slice() {
             [server] => Ok(server),
             servers => Err(Failure::Usage(format!(
-                "{doing} is about one host, but {} servers are given; name it with --server HOST:PORT",
+                "{doing} applies to one host, but {} servers are specified; select one with \
+                 --server HOST:PORT",
                 servers.len()
             ))),
         }

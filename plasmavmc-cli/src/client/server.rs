@@ -59,7 +59,7 @@ impl Server {
             }
             Ok(Err(error)) => Err(Why::NotReached(causes(&error))),
             Err(_) => Err(Why::NotReached(format!(
-                "no connection within {}",
+                "connection timed out after {}",
                 humantime::format_duration(whole_ms(within))
             ))),
         }
@@ -84,7 +84,7 @@ impl fmt::Display for Server {
 /// Reads HOST:PORT, where the host is a name, an IPv4 or a bracketed IPv6 address. The connection is not encrypted,
 /// unless [`Server::with_access`] changes that.
 pub fn parse_server(text: &str) -> Result<Server, String> {
-    let wrong = |why: &str| format!("{text:?} {why}; write HOST:PORT, such as 10.0.0.1:50051");
+    let wrong = |why: &str| format!("{text:?} {why}; expected HOST:PORT, such as 10.0.0.1:50051");
     if text.contains("://") {
         return Err(wrong("is a URL"));
     }
@@ -98,9 +98,9 @@ pub fn parse_server(text: &str) -> Result<Server, String> {
     }
     match port.parse::<u16>() {
         Ok(1..) => {}
-        _ => return Err(wrong("has no valid port")),
+        _ => return Err(wrong("has an invalid port")),
     }
-    let endpoint = Endpoint::from_shared(format!("http://{text}")).map_err(|_| wrong("is no address"))?;
+    let endpoint = Endpoint::from_shared(format!("http://{text}")).map_err(|_| wrong("is not a valid address"))?;
     let endpoint = endpoint
         .http2_keep_alive_interval(KEEP_ALIVE_EVERY)
         .keep_alive_timeout(KEEP_ALIVE_EVERY)
@@ -131,8 +131,8 @@ mod tests {
             ("h1", "has no port"),
             (":50051", "has no host"),
             ("h 1:50051", "has no host"),
-            ("h1:0", "has no valid port"),
-            ("h1:70000", "has no valid port"),
+            ("h1:0", "has an invalid port"),
+            ("h1:70000", "has an invalid port"),
             ("::1:50051", "without brackets"),
             ("http://h1:50051", "is a URL"),
         ];

@@ -46,14 +46,13 @@ impl Environment {
             ..Vm::default()
         };
         if vm.name != given {
-            vm.lost.push(format!("the name {given:?} became {}", vm.name));
+            vm.lost.push(format!("renamed from {given:?} to {}", vm.name));
         }
         let Some(vmid) = vmid else { return vm };
         let number = Node::from(vmid);
         if self.vms.iter().any(|other| other.fields.get("vmid") == Some(&number)) {
-            vm.lost.push(format!(
-                "the vmid {vmid} belongs to another VM already, so the cluster chooses one"
-            ));
+            vm.lost
+                .push(format!("vmid {vmid} is already in use; a new one will be assigned"));
         } else {
             vm.set("vmid", number);
         }
@@ -85,8 +84,8 @@ impl Environment {
         let name = names::free(&wanted, is_taken);
         if bridge != MAIN_BRIDGE {
             self.remarks.push(format!(
-                "network {name}: each host that runs its VMs needs the bridge {bridge}; hosts on which it has another \
-                 name belong into `bridges`"
+                "network {name}: each host that runs its VMs needs the bridge {bridge}; list \
+                 hosts with a different bridge name in `bridges`"
             ));
         }
         self.networks.insert(name.as_str().into(), fields);
@@ -134,7 +133,8 @@ impl Environment {
             notes.extend(vm.lost.iter().map(|lost| format!("{}: {lost}", vm.name)));
             if !vm.sources.is_empty() {
                 notes.push(format!(
-                    "{}: its disks are made from images that you bring along; the file has the commands for this",
+                    "{}: the disk images must be imported first; see the commands in the \
+                     generated file",
                     vm.name
                 ));
             }
@@ -178,17 +178,13 @@ impl Vm {
             comment(text, 1, line);
         }
         if !self.lost.is_empty() {
-            comment(text, 1, "Different here:");
+            comment(text, 1, "Differences from the original:");
         }
         for lost in &self.lost {
             comment(text, 1, &format!("- {lost}"));
         }
         if !self.unneeded.is_empty() {
-            comment(
-                text,
-                1,
-                &format!("Left out, as nothing here needs it: {}", self.unneeded.join(", ")),
-            );
+            comment(text, 1, &format!("Omitted (not needed): {}", self.unneeded.join(", ")));
         }
         indented(text, 1, &format!("{}:", scalar(&self.name)));
         for (field, value) in &self.fields {

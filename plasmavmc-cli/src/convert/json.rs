@@ -45,8 +45,8 @@ pub fn add(environment: &mut Environment, file: &str, text: &str) -> Result<(), 
         .partition(|definition| definition.fields.get("is_template").and_then(Node::as_bool) == Some(true));
     for template in templates {
         environment.remarks.push(format!(
-            "{file}: VM {} is a template, and left out: the VMs that were cloned from it are made from its image, and \
-             run its features",
+            "{file}: VM {} is a template and was skipped: its clones are created from its image \
+             and run its features",
             template.vmid
         ));
     }
@@ -91,7 +91,7 @@ fn read<'a>(environment: &mut Environment, text: &'a str) -> Result<Vec<Definiti
             }
             let vms = root.shift_remove("vms").unwrap_or_default();
             for key in root.keys().filter_map(Node::as_str).filter(|key| !key.starts_with('$')) {
-                environment.remarks.push(format!("`{key}` has no counterpart"));
+                environment.remarks.push(format!("`{key}` is not supported"));
             }
             vms.as_sequence()
                 .cloned()
@@ -106,7 +106,7 @@ fn read<'a>(environment: &mut Environment, text: &'a str) -> Result<Vec<Definiti
             other => return Err(wrong(text, "vms", &other, "a list of VMs")),
         }
         let Some(vmid) = fields.shift_remove("vmid") else {
-            let problem = "a VM has no `vmid`, so this is no definition of VMs that can be converted";
+            let problem = "cannot convert this file: a VM has no `vmid`";
             return Err(Problem {
                 line: 1,
                 problem: problem.to_owned(),
@@ -173,9 +173,10 @@ impl Definition<'_> {
                     ROOT.to_owned(),
                     vec![
                         format!(
-                            "The disk of VM {vmid}, which is not in this file. On its Proxmox host, this shows how to"
+                            "The disk of VM {vmid}, which is not in this file. For import \
+                             instructions, run this on its"
                         ),
-                        format!("bring it here; name the image vm-{vmid}:"),
+                        format!("Proxmox host, and name the image vm-{vmid}:"),
                         format!("  plasmavmc convert /etc/pve/qemu-server/{vmid}.conf"),
                     ],
                 );
@@ -185,7 +186,7 @@ impl Definition<'_> {
             }
             _ => vm
                 .lost
-                .push("the definition names no image, so the disk is empty".to_owned()),
+                .push("the definition specifies no image, so the disk is empty".to_owned()),
         }
         // Without a size, the disk gets that of its image.
         let size_gb = self.take_number("disk_size_gb")?;
@@ -215,7 +216,10 @@ impl Definition<'_> {
         vm.add("nics", "net0", fields([("named", network.as_str().into())]));
         let config = self.take("network_config");
         if let Some(config) = config.filter(|config| config.get("ip").is_some_and(|address| *address != "dhcp")) {
-            let why = format!("in {network}, your router gives addresses; let it reserve this one");
+            let why = format!(
+                "in {network}, addresses are assigned by your router; add a DHCP reservation for \
+                 this address"
+            );
             vm.lose(&format!("network_config: {}", shown(&config)), &why);
         }
     }
@@ -252,7 +256,7 @@ impl Definition<'_> {
             }
         }
         for key in config.keys().filter_map(Node::as_str) {
-            vm.lose(&format!("user_config.{key}"), "has no counterpart");
+            vm.lose(&format!("user_config.{key}"), "not supported");
         }
         vm.set("cloud_init", settings);
     }
@@ -280,8 +284,8 @@ impl Definition<'_> {
         }
         if !files.is_empty() {
             vm.lost.push(format!(
-                "its features are scripts now: put their texts beside this file, as {}; they run in the guest as root, \
-                 without the files of the old host",
+                "features were converted to scripts: save them next to this file as {}; they run \
+                 in the guest as root, without access to files on the old host",
                 files.join(", ")
             ));
         }
@@ -292,7 +296,7 @@ impl Definition<'_> {
             vm.set_start_order(order);
         }
         if let Some(delay) = self.take_number("boot_delay")? {
-            let why = "VMs do not wait for a time; those that need this one can name it in `depends_on`";
+            let why = "delays are not converted; add this VM to `depends_on` of the VMs that need it";
             vm.lose(&format!("boot_delay: {delay}"), why);
         }
         if self
@@ -301,7 +305,7 @@ impl Definition<'_> {
         {
             vm.lose(
                 "start_at_boot: false",
-                "a VM that is on starts again after its host has started",
+                "a running VM is always restarted after its host reboots",
             );
         }
         let given = self.take("dependencies");
@@ -312,7 +316,7 @@ impl Definition<'_> {
                 Some(name) => needed.push(fields([("vm", name.as_str().into())])),
                 None => vm.lose(
                     &format!("dependencies: {}", shown(dependency)),
-                    "this file has no such VM",
+                    "VM not found in this file",
                 ),
             }
         }
@@ -331,12 +335,13 @@ impl Definition<'_> {
             } else if key == "firewall" {
                 vm.lose(
                     key,
-                    "its rules are not read; `allowed_ports` names the ports at which others reach the VM",
+                    "firewall rules are not converted; list the allowed inbound ports in \
+                     `allowed_ports`",
                 );
             } else if key == "description" {
                 vm.comments.push(shown(value));
             } else if key != "is_template" {
-                vm.lose(&format!("{key}: {}", shown(value)), "has no counterpart");
+                vm.lose(&format!("{key}: {}", shown(value)), "not supported");
             }
         }
     }
@@ -377,7 +382,7 @@ fn image(environment: &mut Environment, vm: &mut Vm, file: &str) -> String {
     vm.sources.insert(
         ROOT.to_owned(),
         vec![
-            "Its image:".to_owned(),
+            "Import the image:".to_owned(),
             format!("  plasmavmc image import {} --name {name}{format}", quoted(file)),
         ],
     );
@@ -407,6 +412,6 @@ fn wrong(text: &str, key: &str, value: &Node, needed: &str) -> Problem {
     let is_meant = |line: &str| line.contains(&key_in_text) && line.contains(&value_in_text);
     Problem {
         line: text.lines().position(is_meant).map_or(1, |index| index + 1),
-        problem: format!("{key} is {}; {needed} is needed", kind(value)),
+        problem: format!("{key} is {}; expected {needed}", kind(value)),
     }
 }

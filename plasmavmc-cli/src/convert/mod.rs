@@ -74,7 +74,8 @@ fn add(environment: &mut Environment, file: &str, text: &str, kind: Option<Defin
         Some(DefinitionKind::Json) => json::add(environment, file, text),
         None => Err(Problem {
             line: 1,
-            problem: "this is neither a VM of Proxmox (/etc/pve/qemu-server/ID.conf) nor JSON; --from names the kind"
+            problem: "expected a Proxmox VM configuration (/etc/pve/qemu-server/ID.conf) or JSON; \
+                 specify the format with --from"
                 .to_owned(),
         }),
     }

@@ -93,7 +93,7 @@ fn the_file_says_what_is_different_and_how_disks_are_brought_along() {
     let (text, _, notes) = converted(&[SHOP]);
     for comment in [
         "# https://shop.example.com",
-        "# Its content: with the VM off",
+        "# To copy this disk, stop the VM",
         "#   qemu-img convert -p -f raw -O qcow2 \"$(pvesm path local-lvm:vm-100-disk-0)\" shop-",
         "#   plasmavmc image import shop-example-com-scsi0.qcow2",
         "-f qcow2 -O qcow2 \"$(pvesm path nas:100/vm-100-disk-1.qcow2)\"",
@@ -108,10 +108,10 @@ fn the_file_says_what_is_different_and_how_disks_are_brought_along() {
         "`ide2: local:iso/debian-12.7.0-amd64-netinst.iso`",
         "`net0: firewall=1`",
         "`startup: up=30`",
-        "`ipconfig0: ip=192.168.1.50/24,gw=192.168.1.1`: stays as it is",
+        "`ipconfig0: ip=192.168.1.50/24,gw=192.168.1.1`: the guest keeps its current setting",
         "`[PENDING]`",
         "`[before-update]`",
-        "the name \"Shop.example.com\" became shop-example-com",
+        "renamed from \"Shop.example.com\" to shop-example-com",
         "network vmbr1-vlan30: each host",
     ] {
         assert!(
@@ -183,11 +183,11 @@ fn vms_in_json_are_made_from_the_image_of_their_template_and_run_its_scripts() {
     assert_eq!(at(&tree, "vms").as_mapping().unwrap().len(), 2, "a template is no VM");
     for note in [
         "VM 9000 is a template",
-        "docker-main: its features are scripts now: put their texts beside this file, as base_setup.sh, docker.sh, tr",
+        "docker-main: features were converted to scripts: save them next to this file as base_setup.sh, docker.sh, tr",
         "`volumes: shared`: mount 10.0.0.13:/tank/1001 in the guest, at /shared",
         "`network_config: {\"ip\":\"10.0.0.101/24\",\"gw\":\"10.0.0.1\"}`",
         "`dependencies: 102`",
-        "`docker_stacks: [\"search\"]`: has no counterpart",
+        "`docker_stacks: [\"search\"]`: not supported",
         "agent: `firewall`",
     ] {
         assert!(notes.contains(note), "{note}:\n{notes}");
@@ -224,7 +224,7 @@ fn each_setting_of_proxmox_is_converted_or_named() {
         ("ciuser: Administrator", "`ciuser: Administrator`"),
         ("cipassword: secret", "`cipassword`: is not hashed"),
         ("unused0: local-lvm:vm-1-disk-7", "`unused0: local-lvm:vm-1-disk-7`"),
-        ("frobnicate: 7", "`frobnicate: 7`: has no counterpart"),
+        ("frobnicate: 7", "`frobnicate: 7`: not supported"),
     ];
     for (settings, expected) in table {
         let (text, ..) = converted(&[("7.conf", settings)]);
@@ -251,22 +251,22 @@ fn a_comment_stays_a_comment() {
 #[test]
 fn what_cannot_be_read_is_told_with_its_line() {
     let table = [
-        ("", 1, "neither a VM of Proxmox"),
-        ("<domain type='kvm'>", 1, "--from names the kind"),
+        ("", 1, "expected a Proxmox VM configuration"),
+        ("<domain type='kvm'>", 1, "specify the format with --from"),
         ("cores: 2\nmemory 512", 2, "is not of the form `key: value`"),
-        ("cores: 2\ncores: 3", 2, "cores is given twice"),
+        ("cores: 2\ncores: 3", 2, "cores is specified twice"),
         ("name: a\ncores: two", 2, "cores is \"two\""),
-        ("name: a\nmemory: x", 2, "memory is no number"),
+        ("name: a\nmemory: x", 2, "memory must be a number"),
         ("name: a\nnet0: virtio=1", 2, "net0 has an invalid MAC address"),
-        ("name: a\n\nscsi0: a:b,size=big", 3, "scsi0 has the size \"big\""),
+        ("name: a\n\nscsi0: a:b,size=big", 3, "scsi0 has an invalid size \"big\""),
         ("arch: amd64\nrootfs: local:1", 2, "is a container"),
         ("{\n\"vms\": [}", 2, "line 2 column"),
-        ("{\"vms\": 7}", 1, "vms is 7; a list is needed"),
+        ("{\"vms\": 7}", 1, "vms is 7; expected a list"),
         ("{\"ctid\": 7}", 1, "a VM has no `vmid`"),
         (
             "[{\"vmid\": 7,\n\"cores\": \"two\"}]",
             2,
-            "cores is \"two\"; a whole number is needed",
+            "cores is \"two\"; expected a whole number",
         ),
         ("[{\"vmid\": 0}]", 1, "from 1 to 999999999"),
     ];

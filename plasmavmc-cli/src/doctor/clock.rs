@@ -27,7 +27,7 @@ async fn synchronised() -> Finding {
     let told = output_of("timedatectl", &["show", "--property=NTPSynchronized", "--value"]).await;
     match told.as_deref() {
         Some("yes") => return Finding::good(CHECK, "synchronised"),
-        Some("no") => return unsynchronised("the kernel says that it is not synchronised"),
+        Some("no") => return unsynchronised("not synchronised, according to the kernel"),
         _ => {}
     }
     match output_of("chronyc", &["-c", "tracking"]).await {
@@ -35,7 +35,7 @@ async fn synchronised() -> Finding {
         None => Finding::new(
             CHECK,
             Verdict::Warning,
-            "neither systemd nor chrony tells whether it is synchronised",
+            "synchronisation status not available from systemd or chrony",
         )
         .with("apt-get install chrony, on every host"),
     }
@@ -54,9 +54,9 @@ fn of_chrony(tracking: &str) -> Finding {
     ) {
         (Some(&"Normal"), Some(offset)) => Finding::good(
             CHECK,
-            format!("synchronised by chrony, {:.3} ms off", offset.abs() * 1000.0),
+            format!("synchronised by chrony, offset {:.3} ms", offset.abs() * 1000.0),
         ),
-        _ => unsynchronised("chrony runs, but has not synchronised it"),
+        _ => unsynchronised("chrony is running, but the clock is not synchronised"),
     }
 }
 
@@ -71,7 +71,7 @@ fn source(file: &Path) -> Finding {
             Verdict::Note,
             format!("{source}: slower to read than tsc, and may drift more"),
         ),
-        Err(error) => Finding::new(check, Verdict::Note, format!("not known: {error}")),
+        Err(error) => Finding::new(check, Verdict::Note, format!("unknown: {error}")),
     }
 }
 
@@ -86,7 +86,7 @@ mod tests {
         let finding = of_chrony(normal);
         assert_eq!(
             (finding.verdict, finding.says.as_str()),
-            (Verdict::Good, "synchronised by chrony, 0.012 ms off")
+            (Verdict::Good, "synchronised by chrony, offset 0.012 ms")
         );
         for bad in [
             "",

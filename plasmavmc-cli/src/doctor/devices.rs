@@ -14,16 +14,16 @@ pub fn findings() -> Vec<Finding> {
     ];
     findings.push(device(
         "/dev/kvm",
-        "guests run many times slower, under TCG",
-        "switch virtualisation on in the firmware, and nested virtualisation if this is a VM; then modprobe kvm_intel \
-         or kvm_amd",
+        "VMs are emulated (TCG) and much slower",
+        "enable hardware virtualization in the firmware, or nested virtualization if this is a \
+         VM; then modprobe kvm_intel or kvm_amd",
         "usermod -aG kvm USER, or run the server as root",
     ));
     findings.push(device(
         "/dev/net/tun",
         "only `--nic user` works, no bridges",
         "modprobe tun",
-        "run the server as root, or prepare taps for its user",
+        "run the server as root, or create tap devices for its user",
     ));
     findings
 }
@@ -32,15 +32,15 @@ fn who() -> Finding {
     if rustix::process::geteuid().is_root() {
         return Finding::good("user", "root");
     }
-    let says = "not root: no taps and bridges, no cgroups, no real-time priority and locked memory for the guard; VMs \
-                run as this user";
+    let says = "not root: tap devices, bridges, cgroups, and the guard's real-time priority and locked \
+         memory are unavailable; VMs run as this user";
     Finding::new("user", Verdict::Note, says)
 }
 
 fn program(name: &str, package: &str) -> Finding {
     match found_in_path(name) {
         Some(path) => Finding::good(name, path.display().to_string()),
-        None => Finding::new(name, Verdict::Bad, "is not in PATH").with(format!("apt-get install {package}")),
+        None => Finding::new(name, Verdict::Bad, "not found in PATH").with(format!("apt-get install {package}")),
     }
 }
 
@@ -60,10 +60,10 @@ fn device(path: &str, without: &str, if_missing: &str, if_forbidden: &str) -> Fi
     match OpenOptions::new().read(true).write(true).open(path) {
         Ok(_) => Finding::good(path, "opens"),
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-            Finding::new(path, Verdict::Warning, format!("this user may not open it: {without}")).with(if_forbidden)
+            Finding::new(path, Verdict::Warning, format!("permission denied: {without}")).with(if_forbidden)
         }
         Err(error) => {
-            Finding::new(path, Verdict::Warning, format!("does not open ({error}): {without}")).with(if_missing)
+            Finding::new(path, Verdict::Warning, format!("cannot be opened ({error}): {without}")).with(if_missing)
         }
     }
 }

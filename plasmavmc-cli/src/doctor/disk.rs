@@ -22,7 +22,7 @@ pub async fn finding(dir: &Path) -> Finding {
         return Finding::new(
             CHECK,
             Verdict::Note,
-            format!("not measured: there is no {}", dir.display()),
+            format!("not measured: {} does not exist", dir.display()),
         );
     };
     let measured_dir = dir.clone();
@@ -30,8 +30,7 @@ pub async fn finding(dir: &Path) -> Finding {
         Ok(Ok(times)) => judge(&dir, times),
         Ok(Err(error)) => {
             let says = format!("not measured in {}: {error}", dir.display());
-            Finding::new(CHECK, Verdict::Note, says)
-                .with("run it as the user of the server, or name a directory: --dir")
+            Finding::new(CHECK, Verdict::Note, says).with("run as the server's user, or specify a directory with --dir")
         }
         Err(error) => Finding::new(CHECK, Verdict::Note, format!("not measured: {error}")),
     }
@@ -88,12 +87,14 @@ fn judge(dir: &Path, times: Vec<Duration>) -> Finding {
     let (verdict, remedy) = if worst >= TOO_SLOW {
         (
             Verdict::Bad,
-            "this disk is too slow for the store: the host would look dead; use an SSD for the directory",
+            "this disk is too slow for the cluster store, so the host would appear offline; move \
+             the directory to an SSD",
         )
     } else if worst >= SLOW {
         (
             Verdict::Warning,
-            "every change of the cluster takes that long; an SSD with power-loss protection is best",
+            "this latency delays every cluster change; an SSD with power-loss protection is \
+             recommended",
         )
     } else {
         return Finding::good(CHECK, says);

@@ -33,7 +33,7 @@ fn at_least(check: &str, limit: Rlimit, needed: u64, remedy: &str) -> Finding {
         None => Finding::good(check, "no limit"),
         Some(maximum) if maximum >= needed => Finding::good(check, format!("up to {maximum}")),
         Some(maximum) => {
-            let says = format!("at most {maximum}; {needed} are needed for a few hundred VMs");
+            let says = format!("limited to {maximum}; a few hundred VMs require {needed}");
             Finding::new(check, Verdict::Warning, says).with(remedy)
         }
     }
@@ -47,7 +47,7 @@ fn core_size(limit: Rlimit) -> Finding {
         _ => Finding::new(
             check,
             Verdict::Note,
-            "on: a QEMU that crashes may write as much as its guest's memory",
+            "on: a QEMU core dump can be as large as the guest's memory",
         ),
     }
 }

@@ -96,7 +96,7 @@ fn word(verdict: Verdict) -> (&'static str, Tone) {
 }
 
 fn text(findings: &[Finding], colours: bool) -> String {
-    let mut table = Table::new(&["CHECK", "VERDICT", "FOUND"]);
+    let mut table = Table::new(&["CHECK", "STATUS", "DETAILS"]);
     for finding in findings {
         let (word, tone) = word(finding.verdict);
         table.row(vec![
@@ -146,7 +146,7 @@ mod tests {
         ];
         assert_eq!(
             text(&findings, false),
-            "CHECK     VERDICT  FOUND\nclock     ok       synchronised\n/dev/kvm  bad      is not there\n\n\
+            "CHECK     STATUS  DETAILS\nclock     ok      synchronised\n/dev/kvm  bad     is not there\n\n\
              What to do:\n  /dev/kvm: switch it on in the firmware"
         );
         let verdicts = [Verdict::Good, Verdict::Note, Verdict::Warning, Verdict::Bad];

@@ -21,9 +21,10 @@ fn bridges(devices: &Path) -> Finding {
         return Finding::new(
             "bridges",
             Verdict::Note,
-            "none: VMs in the network lan use the card of this host directly, and do not reach this host",
+            "none: VMs in the network lan use this host's network card directly and cannot reach \
+             this host",
         )
-        .with("if they should, run this on the host: sudo plasmavmc-server setup-bridge");
+        .with("to let VMs reach this host, create a bridge: sudo plasmavmc-server setup-bridge");
     }
     Finding::good("bridges", names.join(", "))
 }

@@ -19,7 +19,7 @@ pub async fn findings(context: &Context) -> Vec<Finding> {
     }
     let status = match context
         .client
-        .ask("ask how the cluster is", ClusterStatusRequest {})
+        .ask("get the cluster status", ClusterStatusRequest {})
         .await
     {
         Ok(status) => status,
@@ -29,13 +29,13 @@ pub async fn findings(context: &Context) -> Vec<Finding> {
         }
     };
     findings.push(match status.has_quorum {
-        true => Finding::good("cluster", format!("has a quorum, led by {}", status.leader)),
-        false => Finding::new("cluster", Verdict::Bad, "has no quorum: nothing can be changed")
+        true => Finding::good("cluster", format!("has quorum, leader: {}", status.leader)),
+        false => Finding::new("cluster", Verdict::Bad, "no quorum: changes are not possible")
             .with("see which members are missing: plasmavmc cluster members"),
     });
     if status.version != env!("CARGO_PKG_VERSION") {
         let says = format!(
-            "the server is {}, this command {}",
+            "server version {}, client version {}",
             status.version,
             env!("CARGO_PKG_VERSION")
         );
@@ -54,12 +54,15 @@ pub async fn findings(context: &Context) -> Vec<Finding> {
 fn without_status(failure: &Failure) -> Finding {
     // Nothing is wrong with a host that was just installed.
     if failure.reason().as_deref() == Some("NOT_IN_A_CLUSTER") {
-        return Finding::new("cluster", Verdict::Note, "this server belongs to none yet")
+        return Finding::new("cluster", Verdict::Note, "this host is not in a cluster yet")
             .with("plasmavmc cluster init on the first host, plasmavmc cluster join on the others");
     }
     let remedy = match failure.exit() {
         Exit::Denied => LOG_IN,
-        _ => "start plasmavmc-server, name another with --server, or look at this machine only: --local",
+        _ => {
+            "start plasmavmc-server, specify another server with --server, or check only this \
+             machine with --local"
+        }
     };
     Finding::new("cluster", Verdict::Bad, failure.to_string()).with(remedy)
 }
@@ -83,14 +86,14 @@ fn of_host(host: &Host) -> Vec<Finding> {
     let check = format!("host {}", host.name);
     let mut findings = Vec::new();
     if host.state() != host::State::Alive {
-        let says = "no heartbeats of it come: its server is down, or cut off from the others";
+        let says = "no heartbeats received: the server is down or unreachable from the other hosts";
         findings.push(Finding::new(&check, Verdict::Bad, says));
     }
     if host.accelerator.starts_with("kvm") {
         findings.push(Finding::good(&check, format!("accelerator {}", host.accelerator)));
     } else if !host.accelerator.is_empty() {
         let says = format!(
-            "accelerator {}: guests run many times slower than with KVM",
+            "accelerator {}: VMs are emulated and much slower than with KVM",
             host.accelerator
         );
         findings.push(Finding::new(&check, Verdict::Warning, says));
@@ -109,12 +112,12 @@ async fn port(check: &str, address: &str) -> Finding {
     match tokio::time::timeout(CONNECT_WITHIN, TcpStream::connect(address)).await {
         Ok(Ok(_)) => {
             let ms = begun.elapsed().as_secs_f64() * 1000.0;
-            Finding::good(check, format!("{address} listens, {ms:.1} ms away"))
+            Finding::good(check, format!("{address} is reachable ({ms:.1} ms)"))
         }
         Ok(Err(error)) => Finding::new(check, Verdict::Bad, format!("{address}: {error}"))
-            .with("is its server running, and does a firewall let the port through?"),
-        Err(_) => Finding::new(check, Verdict::Bad, format!("{address} does not answer"))
-            .with("is the host on, and does a firewall let the port through?"),
+            .with("check that the server is running and that no firewall blocks the port"),
+        Err(_) => Finding::new(check, Verdict::Bad, format!("{address} did not respond"))
+            .with("check that the host is powered on and that no firewall blocks the port"),
     }
 }
 

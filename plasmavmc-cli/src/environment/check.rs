@@ -50,7 +50,7 @@ fn given_twice(vms: &[&CreateVmRequest]) -> Vec<Finding> {
         for (field, what) in given {
             match known.get(&what) {
                 Some(other) => {
-                    let problem = format!("is given twice: {other} has {what}, too");
+                    let problem = format!("is a duplicate: {other} also has {what}");
                     findings.push((format!("vms[{index}].{field}"), problem));
                 }
                 None => {
@@ -83,7 +83,10 @@ fn circle(vms: &[&CreateVmRequest]) -> Option<Finding> {
         if let Some(begin) = way.iter().position(|vm| *vm == after) {
             let names = way[begin..].iter().chain([&after]).map(|vm| vms[*vm].name.as_str());
             let names: Vec<&str> = names.collect();
-            let problem = format!("is a circle: {}; none of them would ever start", names.join(" -> "));
+            let problem = format!(
+                "forms a dependency cycle: {}; none of these VMs could start",
+                names.join(" -> ")
+            );
             return Some((format!("vms[{after}].depends_on"), problem));
         }
         way.push(after);
@@ -103,7 +106,8 @@ fn plain_passwords(vms: &[&CreateVmRequest]) -> Vec<Finding> {
             .find(|word| lines.clone().any(|line| line.starts_with(**word)));
         if let Some(word) = found {
             let problem = format!(
-                "has {word} in plain text, which everybody can read who sees this VM; use cloud_init.password_hash"
+                "contains {word} in plain text, readable by anyone who can view this VM; use \
+                 cloud_init.password_hash"
             );
             findings.push((format!("vms[{index}].cloud_init.user_data"), problem));
         }

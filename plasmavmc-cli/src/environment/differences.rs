@@ -86,7 +86,7 @@ fn change(before: Option<&Leaf>, after: Option<&Leaf>) -> Option<String> {
             let (old, new) = (text(before), text(after));
             Some(match old == new {
                 // Two long texts can look alike.
-                true => format!("{old} -> (another one)"),
+                true => format!("{old} -> (changed)"),
                 false => format!("{old} -> {new}"),
             })
         }
@@ -227,7 +227,7 @@ fn shown(node: &Node, path: &str) -> String {
             printable(key.split_whitespace().next_back().unwrap_or_default())
         }
         Node::String(text) if text.contains('\n') || text.len() > LONGEST_TEXT => {
-            format!("(a text of {} characters)", text.chars().count())
+            format!("({} characters)", text.chars().count())
         }
         Node::String(text) => printable(text),
         Node::Sequence(items) => {

@@ -18,7 +18,7 @@ use crate::show::{print, printable};
 use crate::vm::all_vms;
 
 const KINDS: [&str; 3] = ["vm", "network", "image"];
-const NO_SCRIPTS: &str = "without scripts: the cluster does not keep their text";
+const NO_SCRIPTS: &str = "scripts omitted: the cluster does not store their contents";
 
 pub async fn export(context: &Context, objects: &[String]) -> Result<(), Failure> {
     let mut wanted = Wanted::read(objects).map_err(Failure::Usage)?;
@@ -50,7 +50,7 @@ pub async fn export(context: &Context, objects: &[String]) -> Result<(), Failure
         file.vms.insert(vm.name.as_str().into(), vm_node(vm, &names));
     }
     match wanted.left() {
-        Some(missing) => Err(Failure::Usage(format!("there is no {missing}"))),
+        Some(missing) => Err(Failure::Usage(format!("{missing} not found"))),
         None => print(&file.written()),
     }
 }
@@ -66,7 +66,8 @@ impl Wanted {
                 [kind, name] if KINDS.contains(&kind.as_str()) => named.push((kind.clone(), name.clone())),
                 _ => {
                     return Err(format!(
-                        "{:?} is no object; write vm web, network lan or image mine",
+                        "invalid object {:?}; expected a kind and a name, such as vm web, network \
+                         lan or image mine",
                         pair.join(" ")
                     ));
                 }
@@ -106,7 +107,7 @@ impl Exported {
         if !is_offered && !image.source.is_empty() {
             if !image.source.contains("://") {
                 let remark = format!(
-                    "image {} came from {}, and has to be brought again",
+                    "image {} came from {} and must be added again",
                     image.name, image.source
                 );
                 self.remarks.push(printable(&remark));
@@ -449,7 +450,7 @@ mod tests {
         file.add_image(&image("noble", "https://nas/noble.img"), false);
         file.add_image(&image("old", "old.vmdk"), false);
         let expected = "\
-# image old came from old.vmdk, and has to be brought again
+# image old came from old.vmdk and must be added again
 images:
   debian-12: {}
   mine:

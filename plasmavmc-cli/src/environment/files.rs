@@ -45,7 +45,7 @@ fn read_one(path: &Path, source: &mut Source) -> Result<(), Failure> {
     let included = |file: &str| {
         let meant = directory.join(file);
         match file.is_empty() || meant == Path::new(STDIN) {
-            true => Err("!file needs the name of a file, relative to this one".to_owned()),
+            true => Err("!file requires a path relative to this file".to_owned()),
             false => read_text(&meant).map_err(|failure| failure.to_string()),
         }
     };
@@ -60,7 +60,7 @@ fn read_one(path: &Path, source: &mut Source) -> Result<(), Failure> {
                 source.mistakes.push(Mistake {
                     at: Place { file: name, line: 1 },
                     field: String::new(),
-                    problem: "this file is empty; declare for example vms: {web: {...}}".to_owned(),
+                    problem: "the file is empty; add a section such as vms: {web: {...}}".to_owned(),
                 });
             }
         }
@@ -91,9 +91,7 @@ fn files_in(path: &Path) -> Result<Vec<PathBuf>, Failure> {
     }
     if files.is_empty() {
         let path = path.display();
-        return Err(Failure::Usage(format!(
-            "{path} has no files whose names end with .yaml, .yml or .json"
-        )));
+        return Err(Failure::Usage(format!("{path} contains no .yaml, .yml or .json files")));
     }
     files.sort();
     Ok(files)
@@ -157,13 +155,13 @@ mod tests {
     fn what_cannot_be_read_is_named() {
         let folder = tempfile::tempdir().unwrap();
         let failure = read_all(&[folder.path().to_owned()]).unwrap_err().to_string();
-        assert!(failure.contains("has no files whose names end with .yaml"), "{failure}");
+        assert!(failure.contains("contains no .yaml, .yml or .json files"), "{failure}");
         let failure = read_all(&[folder.path().join("no.yaml")]).unwrap_err().to_string();
         assert!(failure.contains("no.yaml"), "{failure}");
         let file = folder.path().join("a.yaml");
         std::fs::write(&file, "# only a comment\n").unwrap();
         let source = read_all(std::slice::from_ref(&file)).unwrap();
-        assert!(source.mistakes[0].to_string().contains("a.yaml:1: this file is empty"));
+        assert!(source.mistakes[0].to_string().contains("a.yaml:1: the file is empty"));
         std::fs::write(&file, "a: !file none.sh\n").unwrap();
         let source = read_all(&[file]).unwrap();
         assert!(source.mistakes[0].to_string().contains("cannot read"));

@@ -61,7 +61,7 @@ pub async fn carry_out(
             operation: Some(operation),
         }),
         Some(Err(Failure::Interrupted { operation })) => {
-            let hint = "if the work has begun, it goes on in the cluster: plasmavmc op list shows it";
+            let hint = "if the operation has started, it continues in the cluster: see plasmavmc op list";
             context.screen.note(hint);
             Err(Failure::Interrupted { operation })
         }
@@ -78,7 +78,7 @@ async fn watch(context: &Context, work: &mut Work, request: ApplyEnvironmentRequ
             Ok(Some(message)) => work.take(message),
             Ok(None) => return Ok(()),
             Err(status) if may_go_on(&status) => {
-                let why = format!("{}; the same command goes on from there", status.message());
+                let why = format!("{}; run the same command again to resume", status.message());
                 return Err(Failure::BrokeOff { doing, why });
             }
             // Also if a change has failed: then this is the last message.
@@ -137,7 +137,7 @@ impl Work {
             State::Running if outcome.text.is_empty() => title.clone(),
             State::Running => format!("{title}: {}", printable(&outcome.text)),
             State::Done => format!("{title}: done"),
-            State::Skipped => format!("{title}: not begun: {}", printable(&outcome.text)),
+            State::Skipped => format!("{title}: skipped: {}", printable(&outcome.text)),
             State::Failed => {
                 let output = outcome.text.lines().map(|line| format!("\n    | {}", printable(line)));
                 format!(

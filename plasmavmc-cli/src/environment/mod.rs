@@ -111,10 +111,11 @@ pub async fn apply_declared(
     }
     if !options.yes {
         if !is_for_people || !is_asked() {
-            let problem = "nothing was changed, because nobody can be asked here; look at the plan, then add --yes";
+            let problem = "nothing was changed: cannot prompt for confirmation; review the plan, then add \
+                 --yes";
             return Err(Failure::Usage(problem.to_owned()));
         }
-        confirm("Make these changes?")?;
+        confirm("Apply these changes?")?;
     }
     if options.snapshot {
         for vm in changed_vms(&plan) {
@@ -131,7 +132,7 @@ pub async fn apply_declared(
     let applied = Applied { changes, notes };
     let done = || {
         format!(
-            "environment {name} is as declared; changes made: {}{later}",
+            "environment {name} is up to date; changes made: {}{later}",
             applied.changes.len()
         )
     };
@@ -161,7 +162,7 @@ fn changed_vms(plan: &EnvironmentPlan) -> std::collections::BTreeSet<&str> {
 /// The VM that a text declares.
 pub fn only_vm(text: &str) -> Result<plasmavmc_proto::api::CreateVmRequest, String> {
     let documents = tree::parse(&"the converted VM".into(), text, &|_| {
-        Err("there are no files".to_owned())
+        Err("!file is not supported here".to_owned())
     });
     let declared = documents.and_then(|documents| {
         read::declared(files::Source {
@@ -174,7 +175,7 @@ pub fn only_vm(text: &str) -> Result<plasmavmc_proto::api::CreateVmRequest, Stri
     let first = declared.map_err(told)?.environment.vms.pop();
     first
         .and_then(|declared| declared.vm)
-        .ok_or_else(|| "it declares no VM".to_owned())
+        .ok_or_else(|| "no VM is declared".to_owned())
 }
 
 /// Names the VMs that have some of their changes only after their next start.
@@ -184,7 +185,7 @@ fn waiting_text(plan: &EnvironmentPlan) -> String {
     let names: Vec<&str> = waiting.map(|change| change.name.as_str()).collect();
     match names.is_empty() {
         true => String::new(),
-        false => format!("\nchanges wait for the next start of: {}", names.join(", ")),
+        false => format!("\nrestart to apply pending changes: {}", names.join(", ")),
     }
 }
 
@@ -194,15 +195,16 @@ fn read_files(context: &Context, files: &[PathBuf], prunes: bool) -> Result<Decl
     let size = declared.environment.encoded_len();
     if size > MOST_BYTES {
         return Err(Failure::Usage(format!(
-            "the files declare {} KiB, with the texts of all VMs, and an environment has at most {}: make two of it",
+            "the environment is {} KiB including embedded text, but the limit is {} KiB: split it \
+             into several environments",
             size / 1024,
             MOST_BYTES / 1024
         )));
     }
     if prunes && !declared.is_named {
         return Err(Failure::Usage(format!(
-            "--prune would also delete what other files of the same name have created: name the environment in the \
-             file, with environment: {}",
+            "--prune would also delete objects created by other files with the same name: set the \
+             environment name in the file, with environment: {}",
             declared.environment.name
         )));
     }
@@ -227,7 +229,7 @@ fn in_files(mut failure: Failure, spots: &Spots) -> Failure {
         let lines: Vec<String> = mistakes.into_iter().map(|(_, text)| text).collect();
         answer.message = match lines.as_slice() {
             [line] => line.clone(),
-            _ => format!("there are {} mistakes\n  {}", lines.len(), lines.join("\n  ")),
+            _ => format!("found {} errors\n  {}", lines.len(), lines.join("\n  ")),
         };
         answer.fields.clear();
         return failure;
@@ -253,7 +255,7 @@ fn refuse_what_needs(plan: &EnvironmentPlan, doing: &str, command: &str) -> Resu
             other => format!("--{}", other.replace('_', "-")),
         };
         reasons.push(format!(
-            "{} {} needs {flag}: {}",
+            "{} {} requires {flag}: {}",
             change.kind, change.name, change.reason
         ));
         if !flags.contains(&flag) {
@@ -306,12 +308,13 @@ fn needs_keys(declared: Option<&DeclaredEnvironment>, plan: &EnvironmentPlan) ->
 }
 
 async fn warn_about_keys(context: &Context) {
-    let asked = context.client.ask("ask for the SSH keys", SetSshKeysRequest::default());
+    let asked = context.client.ask("get the SSH keys", SetSshKeysRequest::default());
     // Whoever may not ask is not warned.
     if asked.await.is_ok_and(|answer| answer.ssh_keys.is_empty()) {
         context.screen.note(
-            "warning: nobody will be able to log in to new VMs without ssh_keys, because the cluster has none either: \
-             plasmavmc cluster ssh-keys --add ~/.ssh/id_ed25519.pub",
+            "warning: you will not be able to log in to new VMs without ssh_keys, because the \
+             cluster has no SSH keys either: plasmavmc cluster ssh-keys --add \
+             ~/.ssh/id_ed25519.pub",
         );
     }
 }
@@ -325,9 +328,9 @@ pub async fn run(context: &Context, command: EnvironmentCommand) -> Result<(), F
                 .client
                 .ask(&format!("forget environment {name}"), request)
                 .await?;
-            context
-                .screen
-                .note(&format!("environment {name} is forgotten; its objects are still there"));
+            context.screen.note(&format!(
+                "environment {name} is no longer tracked; its objects were not deleted"
+            ));
             Ok(())
         }
     }
@@ -340,7 +343,7 @@ async fn list(context: &Context) -> Result<(), Failure> {
         .ask("list environments", ListEnvironmentsRequest {})
         .await?;
     if answer.environments.is_empty() {
-        screen.note("no environments; plasmavmc apply -f FILE makes one");
+        screen.note("no environments; create one with: plasmavmc apply -f FILE");
     }
     screen.list(&answer.environments, || {
         let mut table = Table::new(&["NAME", "APPLIED", "BY", "OBJECTS"]);

@@ -12,7 +12,7 @@ pub fn plan_text(plan: &EnvironmentPlan) -> String {
     if lines.is_empty() {
         let objects = if plan.unchanged == 1 { "object" } else { "objects" };
         lines.push(format!(
-            "nothing to do: the cluster has what is declared ({} {objects})",
+            "nothing to do: the cluster matches the configuration ({} {objects})",
             plan.unchanged
         ));
     } else {
@@ -55,7 +55,7 @@ pub fn title(change: &PlannedChange) -> String {
 
 fn change_lines(change: &PlannedChange) -> Vec<String> {
     let remark = match change.action() {
-        Action::Rebuild => "  deleted with its disks, and created again",
+        Action::Rebuild => "  will be deleted with its disks and recreated",
         _ if change.restarts => "  with a restart",
         _ => "",
     };
@@ -73,7 +73,7 @@ fn change_lines(change: &PlannedChange) -> Vec<String> {
         let is_known = |difference: &Difference| is_at_next_start(&difference.field, &change.at_next_start);
         lines.extend(vm.iter().map(|difference| {
             let when = match change.action() {
-                Action::Update if !is_known(difference) => "  at once",
+                Action::Update if !is_known(difference) => "  immediately",
                 Action::Update if !change.restarts => "  at the next start",
                 _ => "",
             };
@@ -176,15 +176,15 @@ mod tests {
         let expected = "\
 ~ vm db
     memory_mb: 1G -> 2G  at the next start
-    disks.root.size_mb: 10G -> 20G  at once
-    disks.root.iops: 100 -> 500  at once
-    ha: (default) -> off  at once
-    affinity.hosts: (default) -> [h1, h2]  at once
+    disks.root.size_mb: 10G -> 20G  immediately
+    disks.root.iops: 100 -> 500  immediately
+    ha: (default) -> off  immediately
+    affinity.hosts: (default) -> [h1, h2]  immediately
     disks.old: - 1G  at the next start
     rng: false -> (default)  at the next start
 + vm web
     vcpus: 1, memory: 512M
--/+ vm small  deleted with its disks, and created again
+-/+ vm small  will be deleted with its disks and recreated
     disks only grow
 - vm gone
 
@@ -272,8 +272,8 @@ mod tests {
     exposed ports: 8080 -> 80
 > script web/nginx
 ~ vm web
-    disks.data: + 50G  at once
-    exposed ports: - 8080 -> 80, + 8081 -> 80  at once";
+    disks.data: + 50G  immediately
+    exposed ports: - 8080 -> 80, + 8081 -> 80  immediately";
         assert_eq!(lines.join("\n"), expected);
     }
 
@@ -283,7 +283,7 @@ mod tests {
             unchanged: 5,
             ..EnvironmentPlan::default()
         };
-        let nothing = "nothing to do: the cluster has what is declared (5 objects)";
+        let nothing = "nothing to do: the cluster matches the configuration (5 objects)";
         assert_eq!(plan_text(&plan), nothing);
         plan.notes.push("VM db waits for a restart".to_owned());
         assert_eq!(

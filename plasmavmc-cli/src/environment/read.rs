@@ -126,7 +126,7 @@ impl Reader {
     fn take(&mut self, document: Tree, parts: &mut Parts) {
         let kind = document.kind();
         let Value::Group(entries) = document.value else {
-            let problem = format!("the file is {kind}; {} are needed", SECTIONS.join(", "));
+            let problem = format!("the file is {kind}; expected the sections {}", SECTIONS.join(", "));
             self.mistake(&document.at, "", problem);
             return;
         };
@@ -165,9 +165,12 @@ impl Reader {
     fn take_name(&mut self, at: &Place, tree: &Tree, parts: &mut Parts) {
         let known = parts.name.clone();
         match (tree.text(), &known) {
-            (None, _) => self.mistake(at, "environment", format!("is {}; a name is needed", tree.kind())),
+            (None, _) => self.mistake(at, "environment", format!("is {}; expected a name", tree.kind())),
             (Some(name), Some((known, first))) if name != known => {
-                let problem = format!("is {name:?}, but {known:?} in {first}; all files are one environment");
+                let problem = format!(
+                    "is {name:?}, but {known:?} in {first}; all files must specify the same \
+                     environment"
+                );
                 self.mistake(at, "environment", problem);
             }
             (Some(name), _) => parts.name = Some((name.to_owned(), at.clone())),
@@ -214,7 +217,7 @@ impl Reader {
             }
             Value::Leaf(Node::Null) => Vec::new(),
             Value::Leaf(_) => {
-                let problem = format!("is {kind}; names with their fields are needed");
+                let problem = format!("is {kind}; expected a mapping of names to fields");
                 self.mistake(&tree.at, field, problem);
                 Vec::new()
             }
@@ -228,7 +231,10 @@ impl Reader {
             .and_then(Tree::text)
             .filter(|name| *name != entry.name)
         {
-            let (field, problem) = (format!("{field}.{}", entry.name), format!("has another name: {name:?}"));
+            let (field, problem) = (
+                format!("{field}.{}", entry.name),
+                format!("has a conflicting name: {name:?}"),
+            );
             self.mistake(&entry.at, &field, problem);
         }
         if let Value::Group(fields) = &mut entry.tree.value {
@@ -265,7 +271,7 @@ impl Reader {
             self.request(&template.tree, &field, &field);
             if let Some(own) = template.tree.get("template") {
                 let field = format!("{field}.template");
-                self.mistake(&own.at, &field, "is not allowed: a template has none itself");
+                self.mistake(&own.at, &field, "is not allowed: templates cannot be nested");
             }
         }
         for entry in &parts.images {
@@ -306,8 +312,8 @@ impl Reader {
             match format_of_file(&image.url) {
                 Ok(format) => image.set_format(format),
                 Err(_) => {
-                    let problem =
-                        "does not say the format of the image; add format: qcow2, raw, vmdk, vhdx, vdi or iso";
+                    let problem = "does not indicate the image format; add format: qcow2, raw, vmdk, vhdx, \
+                         vdi or iso";
                     self.mistake_in(&format!("{path}.url"), problem.to_owned());
                 }
             }
@@ -340,7 +346,10 @@ impl Reader {
                     let known: Vec<String> = parts.templates.iter().map(|known| known.name.clone()).collect();
                     let says = format!("is {}", template.kind());
                     let problem = match known.is_empty() {
-                        true => format!("{says}, but there are no templates; add templates: {{{name}: {{...}}}}"),
+                        true => format!(
+                            "{says}, but no templates are defined; add templates: {{{name}: \
+                             {{...}}}}"
+                        ),
                         false => unknown_word(name, &says, &known),
                     };
                     self.mistake(&template.at, &format!("vms.{}.template", entry.name), problem);
@@ -359,7 +368,7 @@ impl Reader {
             _ => None,
         };
         let Some(count) = count else {
-            let problem = format!("is {}; a number from 0 to {MOST_COPIES} is needed", given.kind());
+            let problem = format!("is {}; expected a number from 0 to {MOST_COPIES}", given.kind());
             self.mistake(&given.at, &format!("{field}.count"), problem);
             return Some(1);
         };
@@ -383,7 +392,7 @@ impl Reader {
             return Some(count);
         }
         for (name, tree) in fixed {
-            let problem = format!("is fixed, but count makes {count} VMs, and each would get the same");
+            let problem = format!("must be unique, but count creates {count} VMs with the same value");
             self.mistake(&tree.at, &format!("{field}.{name}"), problem);
         }
         // One is enough to find other mistakes.
@@ -421,7 +430,7 @@ impl Reader {
                 self.mistake(
                     &tree.at,
                     field,
-                    format!("is {}; a group of fields is needed", tree.kind()),
+                    format!("is {}; expected a group of fields", tree.kind()),
                 );
             }
             return None;

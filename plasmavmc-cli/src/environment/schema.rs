@@ -26,14 +26,14 @@ pub fn schema() -> Value {
     messages.done.insert("Vm".to_owned(), vm);
     json!({
         "$schema": "https://json-schema.org/draft/2020-12/schema",
-        "title": "An environment of PlasmaVMC",
-        "description": "What `plasmavmc apply` gives to a cluster.",
+        "title": "PlasmaVMC environment",
+        "description": "The configuration that `plasmavmc apply` applies to a cluster.",
         "type": "object",
         "additionalProperties": false,
-        "patternProperties": {"^x-": {"description": "Ignored: for what aliases refer to."}},
+        "patternProperties": {"^x-": {"description": "Ignored. Use it to define YAML anchors."}},
         "properties": {
-            "environment": {"type": "string", "description": "The name. If it is missing: that of the file or folder."},
-            "defaults": {"$ref": "#/$defs/Vm", "description": "For all VMs of this file that do not say otherwise."},
+            "environment": {"type": "string", "description": "The environment name (default: the name of the file or directory)."},
+            "defaults": {"$ref": "#/$defs/Vm", "description": "Default values for all VMs in this file."},
             "templates": {"type": "object", "additionalProperties": {"$ref": "#/$defs/Vm"}},
             "images": by_name(&image),
             "networks": by_name(&network),
@@ -65,11 +65,11 @@ impl Messages {
         let own = [
             (
                 "template",
-                json!({"type": "string", "description": "The name of a template with more fields."}),
+                json!({"type": "string", "description": "The name of a template to inherit fields from."}),
             ),
             (
                 "count",
-                json!({"type": "integer", "minimum": 0, "description": "Makes web-1, web-2 and so on."}),
+                json!({"type": "integer", "minimum": 0, "description": "The number of VMs to create, named web-1, web-2 and so on."}),
             ),
             ("scripts", by_name(&script)),
         ];

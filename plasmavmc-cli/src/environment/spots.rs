@@ -15,7 +15,7 @@ const IN_FILES: [(&str, &str); 2] = [
     ("`--nic network=private`", "`nics: {net0: {named: private}}`"),
     (
         "'plasmavmc network create' makes one",
-        "Declare it under `networks:`, or make it with 'plasmavmc network create'",
+        "Declare it under `networks:`, or create it with 'plasmavmc network create'",
     ),
 ];
 
@@ -124,8 +124,8 @@ mod tests {
             (
                 "vms[0].nics[0].network",
                 "names network 'x', which is not there. 'plasmavmc network create' makes one",
-                "vms.db.nics.net0.named names network 'x', which is not there. Declare it under `networks:`, or make \
-                 it with 'plasmavmc network create'",
+                "vms.db.nics.net0.named names network 'x', which is not there. Declare it under \
+                 `networks:`, or create it with 'plasmavmc network create'",
             ),
             (
                 "vms[0].exposed_ports",

@@ -135,14 +135,14 @@ pub fn parse(
         match next {
             Ok((event, span)) => builder.take(event, span.start.line()),
             Err(error) => {
-                let problem = format!("this is no valid YAML: {}", error.info());
+                let problem = format!("invalid YAML: {}", error.info());
                 builder.mistake(error.marker().line(), problem);
                 break;
             }
         }
         if builder.open.len() > DEEPEST || builder.count > MOST_VALUES {
             let line = builder.open.last().map_or(1, |open| open.at.line);
-            builder.mistake(line, "there is more in this file than any environment needs".to_owned());
+            builder.mistake(line, "the file is too large or too deeply nested".to_owned());
             break;
         }
     }
@@ -225,7 +225,10 @@ impl Builder<'_> {
                     self.count += tree.size();
                     self.put(tree, 0);
                 }
-                None => self.mistake(line, "this alias stands inside of what it means".to_owned()),
+                None => self.mistake(
+                    line,
+                    "recursive alias: it is inside the value that it refers to".to_owned(),
+                ),
             },
             Event::Nothing | Event::StreamStart | Event::StreamEnd | Event::DocumentStart(_) | Event::DocumentEnd => {}
         }
@@ -248,7 +251,7 @@ impl Builder<'_> {
 
     fn refuse_tag(&mut self, tag: Option<&Tag>, line: usize) {
         if let Some(tag) = tag.filter(|tag| !tag.is_yaml_core_schema()) {
-            self.mistake(line, format!("the tag {tag} is unknown; only !file FILE is allowed"));
+            self.mistake(line, format!("unknown tag {tag}; only !file FILE is supported"));
         }
     }
 
@@ -279,7 +282,10 @@ impl Builder<'_> {
         }
         for group in groups {
             let Value::Group(others) = group.value else {
-                self.mistake(group.at.line, "<< needs a group, such as <<: *usual".to_owned());
+                self.mistake(
+                    group.at.line,
+                    "<< requires a group of fields, such as <<: *common".to_owned(),
+                );
                 continue;
             };
             for other in others {
@@ -313,7 +319,7 @@ impl Builder<'_> {
                     }
                     None => {
                         *name = Some((String::new(), tree.at.clone()));
-                        (tree.at.line, format!("{} cannot be the name of a field", tree.kind()))
+                        (tree.at.line, format!("{} is not a valid field name", tree.kind()))
                     }
                 },
                 Some((name, _)) if name == "<<" => {
@@ -323,7 +329,7 @@ impl Builder<'_> {
                 Some((name, at)) => match entries.iter().find(|entry| entry.name == name) {
                     Some(first) => (
                         at.line,
-                        format!("{name} is given twice, first in line {}", first.at.line),
+                        format!("{name} is specified twice, first on line {}", first.at.line),
                     ),
                     None => {
                         entries.push(Entry { name, at, tree });
@@ -409,15 +415,15 @@ mod tests {
     #[test]
     fn what_is_no_yaml_is_told_with_its_line() {
         let table = [
-            ("a: 1\nb: [\n", "no valid YAML"),
-            ("a: 1\nb: 2\na: 3\n", "a.yaml:3: a is given twice, first in line 1"),
-            (
-                "a: 1\nb: !env HOME\n",
-                "a.yaml:2: the tag !env is unknown; only !file FILE",
-            ),
+            ("a: 1\nb: [\n", "invalid YAML"),
+            ("a: 1\nb: 2\na: 3\n", "a.yaml:3: a is specified twice, first on line 1"),
+            ("a: 1\nb: !env HOME\n", "a.yaml:2: unknown tag !env; only !file FILE"),
             ("a: 1\nb: !file y.sh\n", "a.yaml:2: there is no y.sh"),
-            ("a: &x 1\nb:\n  <<: *x\n", "<< needs a group, such as <<: *usual"),
-            ("[a]: 1\n", "a.yaml:1: a list cannot be the name of a field"),
+            (
+                "a: &x 1\nb:\n  <<: *x\n",
+                "<< requires a group of fields, such as <<: *common",
+            ),
+            ("[a]: 1\n", "a.yaml:1: a list is not a valid field name"),
         ];
         for (text, says) in table {
             let mistakes = check(text);
@@ -431,7 +437,7 @@ mod tests {
         let text = format!("a0: &a0 x\n{}", lines.collect::<String>());
         let nested = format!("{}{}", "[".repeat(60), "]".repeat(60));
         for text in [text, nested] {
-            assert!(check(&text).contains("more in this file than any environment needs"));
+            assert!(check(&text).contains("the file is too large or too deeply nested"));
         }
     }
 }

@@ -39,16 +39,16 @@ pub enum Exit {
 /// The table as `--help` shows it.
 pub const EXIT_STATUSES: &str = "\
 Exit status:
-  0  done
-  1  failed
-  2  wrong usage, or a value that the cluster refuses as malformed
-  3  no such VM, image, host or operation
-  4  refused in the present state: an agent that is silent, a VM that runs, no host with room
-  5  no server answered, or the cluster has no quorum
-  6  out of time; what was asked may still happen
-  7  conflict: the name is taken, or somebody changed it meanwhile
+  0  success
+  1  failure
+  2  invalid usage, or a value that the cluster rejects as invalid
+  3  VM, image, host or operation not found
+  4  refused in the current state: guest agent not responding, VM running, no host with capacity
+  5  no server responded, or the cluster has no quorum
+  6  timed out; the request may still complete
+  7  conflict: the name already exists, or the object was modified concurrently
   8  diff found changes
-  9  not allowed: you are not logged in, or your role does not include it";
+  9  permission denied: you are not logged in, or your role lacks the permission";
 
 /// A server that was asked, and why it did not help.
 #[derive(Debug, Clone)]
@@ -89,7 +89,7 @@ pub enum Failure {
         exit: Exit,
     },
     /// No server could handle the request.
-    #[error("cannot {doing}: no server answered")]
+    #[error("cannot {doing}: no server available")]
     Nobody {
         doing: String,
         tried: Vec<Tried>,
@@ -100,7 +100,7 @@ pub enum Failure {
     #[error("{} {}: {}", operation.kind, subject_of(operation), text::end_of(operation))]
     Operation { operation: Box<Operation> },
     /// The command stopped waiting, but the operation continues.
-    #[error("{} {} has not ended after {}", operation.kind, subject_of(operation), text::round(*waited))]
+    #[error("{} {} is still in progress after {}", operation.kind, subject_of(operation), text::round(*waited))]
     StillRunning {
         operation: Box<Operation>,
         waited: Duration,
@@ -113,7 +113,7 @@ pub enum Failure {
         /// `None`: they cannot leave, however long one waits.
         waited: Option<Duration>,
     },
-    #[error("the upgrade stops at host {host}: {problem}")]
+    #[error("the upgrade stopped at host {host}: {problem}")]
     Upgrade {
         host: String,
         problem: String,
@@ -132,7 +132,7 @@ pub enum Failure {
     #[error("not confirmed, nothing was done")]
     NotConfirmed,
     /// A stream broke off and could not be resumed.
-    #[error("{doing} broke off: {why}")]
+    #[error("{doing} was interrupted: {why}")]
     BrokeOff { doing: String, why: String },
     #[error("cannot {doing}: {source}")]
     Io { doing: String, source: io::Error },

@@ -44,7 +44,7 @@ fn templates(reason: &str) -> &'static [&'static str] {
         "NO_CONSOLE" | "NO_CONNECTION" | "DISKS_ELSEWHERE" => &["see its state: plasmavmc vm explain {vm}"],
         "NO_TELEMETRY" => &["install the agent: plasmavmc guest ensure {vm}"],
         "NOT_READY" | "PATCH_FAILED" | "CLOUD_INIT_FAILED" => &[
-            "look at the guest: plasmavmc vm console {vm}",
+            "check the guest: plasmavmc vm console {vm}",
             "then run this command again",
         ],
         "DISK_IS_RAW" => &["convert it: plasmavmc vm clone {vm} NAME"],
@@ -63,7 +63,7 @@ fn access_templates(reason: &str) -> &'static [&'static str] {
         "NOT_IN_A_CLUSTER" => &[
             "create a cluster: plasmavmc cluster init",
             "or join one: plasmavmc cluster join INVITATION",
-            "or use one on other machines: plasmavmc login INVITATION",
+            "or log in to a remote cluster: plasmavmc login INVITATION",
         ],
         "NOT_LOGGED_IN" | "NOT_ENCRYPTED" | "LOGIN_REFUSED" | "LOGIN_EXPIRED" => &[
             "on a host, create an invitation: plasmavmc user add NAME",
@@ -71,7 +71,7 @@ fn access_templates(reason: &str) -> &'static [&'static str] {
         ],
         "LOGIN_OF_HOST" => &[
             "as root on the new host: plasmavmc cluster join INVITATION",
-            "to invite a person: plasmavmc user add NAME",
+            "to invite a user: plasmavmc user add NAME",
         ],
         "TOKEN_OF_USER" => &[
             "log in with it: plasmavmc login INVITATION",
@@ -79,10 +79,10 @@ fn access_templates(reason: &str) -> &'static [&'static str] {
         ],
         "TOKEN_UNKNOWN" | "TOKEN_EXPIRED" | "TOKEN_USED_UP" => &["on a host of the cluster: plasmavmc cluster token"],
         "HOST_ID_TAKEN" | "HOST_ADDRESS_TAKEN" | "HOST_UNCONFIRMED" | "HOST_SILENT" => {
-            &["if it is gone for good: plasmavmc cluster remove {host} --dead"]
+            &["if the host is permanently lost: plasmavmc cluster remove {host} --dead"]
         }
         "KEY_NOT_TAKEN" | "OLD_KEY_IN_USE" => &[
-            "remove a host that is gone for good: plasmavmc cluster remove {host} --dead",
+            "remove a permanently lost host: plasmavmc cluster remove {host} --dead",
             "then: plasmavmc cluster rotate-ca",
         ],
         "KEY_CHANGE_UNDER_WAY" => &["finish it: plasmavmc cluster rotate-ca"],

@@ -159,7 +159,7 @@ fn whoever_has_no_server_and_no_login_is_told_how_to_log_in() {
 fn whoever_is_not_allowed_to_is_told_how_to_become_it() {
     for (failure, remedy) in [
         (answered(Code::Unauthenticated), "-> log in: plasmavmc login"),
-        (answered(Code::PermissionDenied), "-> see your role: plasmavmc whoami"),
+        (answered(Code::PermissionDenied), "-> check your role: plasmavmc whoami"),
         (nobody(vec![Why::NotLoggedIn]), "-> log in: plasmavmc login"),
     ] {
         let text = failure.for_people();
@@ -179,7 +179,7 @@ fn whoever_is_not_allowed_to_is_told_how_to_become_it() {
 fn an_outcome_that_is_not_known_says_how_to_repeat_it_safely() {
     let text = nobody(vec![Why::Silent(Duration::from_millis(2500)), refused()]).for_people();
     assert!(
-        text.contains("no answer within 2s") && text.contains("--request-id r-1"),
+        text.contains("timed out after 2s") && text.contains("--request-id r-1"),
         "{text}"
     );
 }
@@ -208,7 +208,7 @@ fn an_operation_is_named_by_what_it_is_about() {
     };
     let text = failure.for_people();
     assert!(
-        text.contains("-> pull debian-12 goes on in the cluster: plasmavmc op wait"),
+        text.contains("-> pull debian-12 continues in the cluster: plasmavmc op wait"),
         "{text}"
     );
 }

@@ -10,8 +10,8 @@ use tonic::Code;
 use super::{Answer, Exit, Failure, Tried, Why, remedies};
 use crate::loopback::is_loopback;
 
-pub const LOG_IN: &str = "log in: plasmavmc login INVITATION; an admin gets one with: plasmavmc user add NAME --role \
-                          ROLE. On a host of the cluster, root needs none";
+pub const LOG_IN: &str = "log in: plasmavmc login INVITATION; an admin creates an invitation with: plasmavmc user add \
+     NAME --role ROLE. On a cluster host, root does not need to log in";
 
 impl Failure {
     /// The text for standard error: the failure, then every line that helps to fix it.
@@ -103,32 +103,38 @@ impl Failure {
             Failure::Operation { operation } => remedies::for_operation(operation),
             Failure::Nobody { tried, request_id, .. } => remedies_of_nobody(tried, self.exit(), request_id.as_deref()),
             Failure::StillRunning { operation, .. } => vec![
-                format!("it goes on; wait for it: plasmavmc op wait {}", operation.id),
-                format!("or give it up: plasmavmc op cancel {}", operation.id),
+                format!(
+                    "the operation continues; wait for it: plasmavmc op wait {}",
+                    operation.id
+                ),
+                format!("or cancel it: plasmavmc op cancel {}", operation.id),
             ],
             Failure::StillThere { host, .. } => vec![
-                format!("see what keeps them: plasmavmc host get {host}"),
-                format!("or leave the host as it is: plasmavmc host activate {host}"),
+                format!("see why VMs remain: plasmavmc host get {host}"),
+                format!("or return the host to service: plasmavmc host activate {host}"),
             ],
             Failure::Upgrade { host, is_drained, .. } => {
-                let look = format!("look at it: plasmavmc host get {host}, and there: journalctl -u plasmavmc-server");
-                let activate = is_drained.then(|| format!("it is still drained: plasmavmc host activate {host}"));
-                let again = "then run this command again: it goes on where it has stopped".to_owned();
+                let look = format!(
+                    "check the host: plasmavmc host get {host}, and on the host: journalctl -u \
+                     plasmavmc-server"
+                );
+                let activate = is_drained.then(|| format!("the host is still drained: plasmavmc host activate {host}"));
+                let again = "then run this command again to resume the upgrade".to_owned();
                 [look].into_iter().chain(activate).chain([again]).collect()
             }
-            Failure::NotReached { vm, .. } => vec![format!("see what the guest does: plasmavmc vm console {vm}")],
+            Failure::NotReached { vm, .. } => vec![format!("check the guest: plasmavmc vm console {vm}")],
             Failure::Interrupted {
                 operation: Some(operation),
             } => vec![
                 format!(
-                    "{} {} goes on in the cluster: plasmavmc op wait {}",
+                    "{} {} continues in the cluster: plasmavmc op wait {}",
                     operation.kind,
                     subject_of(operation),
                     operation.id
                 ),
-                format!("or give it up: plasmavmc op cancel {}", operation.id),
+                format!("or cancel it: plasmavmc op cancel {}", operation.id),
             ],
-            Failure::BrokeOff { .. } => vec!["see who is there: plasmavmc cluster status".to_owned()],
+            Failure::BrokeOff { .. } => vec!["check which hosts are reachable: plasmavmc cluster status".to_owned()],
             _ => Vec::new(),
         }
     }
@@ -144,11 +150,14 @@ fn remedies_of(answer: &Answer) -> Vec<String> {
     }
     // Only if the server sent no remedy of its own.
     let remedy = match answer.code {
-        Code::Unimplemented => "the server is older than this command; upgrade it, or use its own plasmavmc",
+        Code::Unimplemented => {
+            "the server is older than this client; upgrade the server, or use the matching \
+             version of plasmavmc"
+        }
         // Servers of earlier versions name a command themselves.
         Code::Unauthenticated | Code::PermissionDenied if answer.message.contains("plasmavmc ") => return Vec::new(),
         Code::Unauthenticated => LOG_IN,
-        Code::PermissionDenied => "see your role: plasmavmc whoami; an admin can give you another",
+        Code::PermissionDenied => "check your role: plasmavmc whoami; an admin can assign a different role",
         _ => return Vec::new(),
     };
     vec![remedy.to_owned()]
@@ -171,22 +180,23 @@ fn remedies_of_nobody(tried: &[Tried], exit: Exit, request_id: Option<&str>) -> 
     let is_unknown = |tried: &Tried| matches!(tried.why, Why::Silent(_) | Why::Broken(_));
     match request_id {
         Some(id) if tried.iter().any(is_unknown) => remedies.push(format!(
-            "it may have been done; repeat it with --request-id {id}, which does it once at most"
+            "the request may have succeeded; retry with --request-id {id}, so that it runs at \
+             most once"
         )),
         _ => {}
     }
     if tried.iter().all(|tried| matches!(tried.why, Why::NotReached(_))) {
-        remedies.push("is plasmavmc-server running there? On that host: systemctl status plasmavmc-server".to_owned());
+        remedies.push("check that the server is running on that host: systemctl status plasmavmc-server".to_owned());
         let is_local = |tried: &Tried| tried.server.rsplit_once(':').is_some_and(|(host, _)| is_loopback(host));
         let elsewhere = match tried.iter().all(is_local) {
-            true => "or is the cluster on other machines? Log in to it: plasmavmc login INVITATION",
-            false => "another server: --server HOST:PORT, or PLASMAVMC_SERVER; several with commas",
+            true => "or log in to a remote cluster: plasmavmc login INVITATION",
+            false => "or use another server: --server HOST:PORT or PLASMAVMC_SERVER (comma-separated)",
         };
         remedies.push(elsewhere.to_owned());
     } else if exit == Exit::TimedOut {
-        remedies.push("try again, or with a longer --timeout".to_owned());
+        remedies.push("try again, or use a longer --timeout".to_owned());
     } else if remedies.is_empty() {
-        remedies.push("see who is there: plasmavmc cluster status".to_owned());
+        remedies.push("check which hosts are reachable: plasmavmc cluster status".to_owned());
     }
     remedies
 }
@@ -194,10 +204,10 @@ fn remedies_of_nobody(tried: &[Tried], exit: Exit, request_id: Option<&str>) -> 
 impl std::fmt::Display for Why {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Why::NotLoggedIn => f.write_str("you are not logged in to its cluster"),
+            Why::NotLoggedIn => f.write_str("you are not logged in to this server's cluster"),
             Why::NotReached(why) => write!(f, "{why}"),
-            Why::Broken(why) => write!(f, "the connection broke: {why}"),
-            Why::Silent(after) => write!(f, "no answer within {}", round(*after)),
+            Why::Broken(why) => write!(f, "connection lost: {why}"),
+            Why::Silent(after) => write!(f, "timed out after {}", round(*after)),
             Why::Cannot(answer) if answer.reason.is_empty() => write!(f, "{}", answer.message),
             Why::Cannot(answer) => write!(f, "{} ({})", answer.message, answer.reason),
         }
@@ -239,7 +249,7 @@ pub(super) fn end_of(operation: &Operation) -> String {
         (None, operation::State::Cancelled) if operation.step.is_empty() => "cancelled".to_owned(),
         (None, operation::State::Cancelled) => format!("cancelled: {}", operation.step),
         (Some(error), _) => error.message.clone(),
-        (None, _) => "failed, and it is not said why".to_owned(),
+        (None, _) => "failed for an unknown reason".to_owned(),
     }
 }
 
@@ -252,8 +262,8 @@ pub(super) fn vms(count: usize) -> String {
 
 pub(super) fn differences(count: usize) -> String {
     match count {
-        1 => "the cluster differs in one place from what is declared".to_owned(),
-        _ => format!("the cluster differs in {count} places from what is declared"),
+        1 => "the cluster differs from the configuration in 1 place".to_owned(),
+        _ => format!("the cluster differs from the configuration in {count} places"),
     }
 }
 

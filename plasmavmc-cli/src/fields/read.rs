@@ -30,7 +30,7 @@ pub fn merge<M: Described>(message: &M, node: &Node) -> Result<M, FieldError> {
 /// The same, but returns everything that is wrong, in order: at least one error.
 pub fn merge_all<M: Described>(message: &M, node: &Node) -> Result<M, Vec<FieldError>> {
     let failed = |problem: String| vec![FieldError::new("", problem)];
-    let unknown = || failed(format!("{} is not described in this program", M::NAME));
+    let unknown = || failed(format!("no schema found for {}", M::NAME));
     let descriptor = descriptor(M::NAME).ok_or_else(unknown)?;
     let mut dynamic = DynamicMessage::new(descriptor);
     dynamic
@@ -46,7 +46,7 @@ pub fn merge_all<M: Described>(message: &M, node: &Node) -> Result<M, Vec<FieldE
 
 fn merge_into(message: &mut DynamicMessage, node: &Node, path: &str, errors: &mut Vec<FieldError>) {
     let Node::Mapping(fields) = node else {
-        let problem = format!("is {}; a group of fields is needed", kind(node));
+        let problem = format!("is {}; expected a group of fields", kind(node));
         errors.push(FieldError::new(path, problem));
         return;
     };
@@ -64,7 +64,7 @@ fn merge_field(
     errors: &mut Vec<FieldError>,
 ) -> Result<(), FieldError> {
     let named = name.as_str();
-    let name = named.ok_or_else(|| FieldError::new(path, format!("has {} for a name", kind(name))))?;
+    let name = named.ok_or_else(|| FieldError::new(path, format!("has an invalid key: {}", kind(name))))?;
     let path = if path.is_empty() {
         name.to_owned()
     } else {
@@ -104,7 +104,7 @@ fn merge_texts(
     let (Node::Mapping(entries), Value::Map(texts)) = (node, message.get_field_mut(field)) else {
         return Err(FieldError::new(
             path,
-            format!("is {}; a group of texts is needed", kind(node)),
+            format!("is {}; expected a map of strings", kind(node)),
         ));
     };
     for (key, value) in entries {
@@ -114,12 +114,12 @@ fn merge_texts(
             Node::Bool(_) | Node::Number(_) => Some(kind(node)),
             _ => None,
         };
-        let key = text(key).ok_or_else(|| FieldError::new(path, format!("has {} for a name", kind(key))))?;
+        let key = text(key).ok_or_else(|| FieldError::new(path, format!("has an invalid key: {}", kind(key))))?;
         if *value == Node::Null {
             texts.remove(&MapKey::String(key));
             continue;
         }
-        let needed = || FieldError::new(path, format!("has {key}, which is {}; a text is needed", kind(value)));
+        let needed = || FieldError::new(path, format!("has {key} set to {}; expected a string", kind(value)));
         let value = text(value).ok_or_else(needed)?;
         texts.insert(MapKey::String(key), Value::String(value));
     }
@@ -136,7 +136,7 @@ fn read_field(
         return read_value(field, node, path, errors);
     }
     let Node::Sequence(items) = node else {
-        return Err(FieldError::new(path, format!("is {}; a list is needed", kind(node))));
+        return Err(FieldError::new(path, format!("is {}; expected a list", kind(node))));
     };
     let mut values = Vec::new();
     for (index, item) in items.iter().enumerate() {
@@ -154,7 +154,7 @@ fn read_value(
     path: &str,
     errors: &mut Vec<FieldError>,
 ) -> Result<Value, FieldError> {
-    let needs = |what: &str| FieldError::new(path, format!("is {}; {what} is needed", kind(node)));
+    let needs = |what: &str| FieldError::new(path, format!("is {}; expected {what}", kind(node)));
     match (field.kind(), node) {
         (Kind::Message(of), _) => {
             let mut message = DynamicMessage::new(of);
@@ -166,17 +166,17 @@ fn read_value(
         (Kind::String, Node::String(text)) => Ok(Value::String(text.clone())),
         // YAML parses a name that consists of digits as a number.
         (Kind::String, Node::Number(number)) if number.is_u64() => Ok(Value::String(number.to_string())),
-        (Kind::String, _) => Err(needs("a text")),
+        (Kind::String, _) => Err(needs("a string")),
         (Kind::Uint64 | Kind::Uint32, Node::String(text)) if field.name().ends_with("_mb") => {
             let mb = parse_size_mb(text).map_err(|problem| FieldError::new(path, problem))?;
             read_number(field, mb, path)
         }
         (Kind::Uint64 | Kind::Uint32, _) => {
-            let number = node.as_u64().ok_or_else(|| needs("a number that is not negative"))?;
+            let number = node.as_u64().ok_or_else(|| needs("a non-negative integer"))?;
             read_number(field, number, path)
         }
         (Kind::Int64, _) => node.as_i64().map(Value::I64).ok_or_else(|| needs("a whole number")),
-        _ => Err(FieldError::new(path, "cannot be given here")),
+        _ => Err(FieldError::new(path, "cannot be set here")),
     }
 }
 
@@ -184,7 +184,7 @@ fn read_number(field: &FieldDescriptor, number: u64, path: &str) -> Result<Value
     match field.kind() {
         Kind::Uint32 => u32::try_from(number)
             .map(Value::U32)
-            .map_err(|_| FieldError::new(path, format!("is {number}; at most {} is allowed", u32::MAX))),
+            .map_err(|_| FieldError::new(path, format!("is {number}; the maximum is {}", u32::MAX))),
         _ => Ok(Value::U64(number)),
     }
 }
@@ -192,7 +192,7 @@ fn read_number(field: &FieldDescriptor, number: u64, path: &str) -> Result<Value
 fn read_enum(of: &EnumDescriptor, node: &Node, path: &str) -> Result<Value, FieldError> {
     let words = words(of);
     let Node::String(text) = node else {
-        let problem = format!("is {}; one of {} is needed", kind(node), words.join(", "));
+        let problem = format!("is {}; expected one of {}", kind(node), words.join(", "));
         return Err(FieldError::new(path, problem));
     };
     let word = text.to_ascii_lowercase().replace('-', "_");
@@ -251,7 +251,7 @@ pub fn unknown_word(word: &str, says: &str, known: &[String]) -> String {
                 .collect();
             format!("{says}; did you mean {}?", meant.join(" or "))
         }
-        _ => format!("{says}; {} are allowed", known.join(", ")),
+        _ => format!("{says}; expected one of {}", known.join(", ")),
     }
 }
 

@@ -100,35 +100,32 @@ fn fields_that_are_not_named_stay() {
 #[test]
 fn what_is_wrong_is_named_by_its_path() {
     let table = [
-        ("[]", "is a list; a group of fields is needed"),
+        ("[]", "is a list; expected a group of fields"),
         ("{vcpu: 2}", "vcpu is unknown; did you mean vcpus?"),
         ("{memory: 1G}", "memory is unknown; did you mean memory_mb?"),
-        ("{colour: red}", "colour is unknown; name, vcpus, memory_mb"),
         (
-            "{vcpus: two}",
-            "vcpus is \"two\"; a number that is not negative is needed",
+            "{colour: red}",
+            "colour is unknown; expected one of name, vcpus, memory_mb",
         ),
-        ("{vcpus: -1}", "vcpus is -1; a number that is not negative"),
-        (
-            "{vcpus: 4294967296}",
-            "vcpus is 4294967296; at most 4294967295 is allowed",
-        ),
+        ("{vcpus: two}", "vcpus is \"two\"; expected a non-negative integer"),
+        ("{vcpus: -1}", "vcpus is -1; expected a non-negative integer"),
+        ("{vcpus: 4294967296}", "vcpus is 4294967296; the maximum is 4294967295"),
         ("{memory_mb: 4096K}", "memory_mb \"4096K\" has the unit \"K\""),
-        ("{name: [a]}", "name is a list; a text is needed"),
-        ("{rng: 1}", "rng is 1; true or false is needed"),
-        ("{disks: {name: a}}", "disks is a group of fields; a list is needed"),
+        ("{name: [a]}", "name is a list; expected a string"),
+        ("{rng: 1}", "rng is 1; expected true or false"),
+        ("{disks: {name: a}}", "disks is a group of fields; expected a list"),
         ("{disks: [{nme: a}]}", "disks[0].nme is unknown; did you mean name?"),
         (
             "{disks: [{location: {path: 1.5}}]}",
-            "disks[0].location.path is 1.5; a text is needed",
+            "disks[0].location.path is 1.5; expected a string",
         ),
         ("{agent: requird}", "agent is \"requird\"; did you mean required?"),
         (
             "{agent: perhaps}",
-            "agent is \"perhaps\"; required, optional, none are allowed",
+            "agent is \"perhaps\"; expected one of required, optional, none",
         ),
-        ("{agent: 1}", "agent is 1; one of required, optional, none is needed"),
-        ("{affinity: h1}", "affinity is \"h1\"; a group of fields is needed"),
+        ("{agent: 1}", "agent is 1; expected one of required, optional, none"),
+        ("{affinity: h1}", "affinity is \"h1\"; expected a group of fields"),
     ];
     for (text, says) in table {
         let error = merge(&VmSpec::default(), &yaml(text)).unwrap_err().to_string();

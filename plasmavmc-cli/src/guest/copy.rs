@@ -54,7 +54,9 @@ pub async fn run(context: &Context, from: &str, to: &str) -> Result<(), Failure>
         (Place::Here(file), Place::Guest { vm, path }) => put(context, &file, vm, path, &mut progress).await,
         (Place::Guest { vm, path }, Place::Here(file)) => get(context, vm, path, file, &mut progress).await,
         _ => Err(Failure::Usage(
-            "one of both must be in a guest, and the other here: write VM:/PATH for the one in the guest".to_owned(),
+            "exactly one path must be in a guest and the other local: specify the guest path as \
+             VM:/PATH"
+                .to_owned(),
         )),
     }
 }
@@ -168,7 +170,7 @@ async fn pass_on(
 fn late(doing: &str) -> Failure {
     Failure::BrokeOff {
         doing: doing.to_owned(),
-        why: format!("the server did not go on for {} s", GOES_ON_WITHIN.as_secs()),
+        why: format!("the server did not respond for {} s", GOES_ON_WITHIN.as_secs()),
     }
 }
 

@@ -93,10 +93,10 @@ async fn end_of(
                 });
             }
         }
-        Err(broke_off("the server did not say how the program ended".to_owned()))
+        Err(broke_off("the server did not report an exit status".to_owned()))
     };
     let ended = timeout(limit, read).await;
-    ended.unwrap_or_else(|_| Err(broke_off(format!("nothing was heard for {} s", limit.as_secs()))))
+    ended.unwrap_or_else(|_| Err(broke_off(format!("timed out after {} s", limit.as_secs()))))
 }
 
 /// What the program gets to read. People at a terminal type into a console instead.
@@ -110,7 +110,8 @@ fn standard_input() -> Result<Vec<u8>, Failure> {
     match input.len() <= INPUT_BYTES {
         true => Ok(input),
         false => Err(Failure::Usage(format!(
-            "standard input has more than {INPUT_BYTES} bytes: copy it as a file, with 'plasmavmc guest cp'"
+            "standard input exceeds {INPUT_BYTES} bytes: copy it as a file with 'plasmavmc guest \
+             cp'"
         ))),
     }
 }
@@ -127,7 +128,7 @@ fn finish(context: &Context, doing: &str, ended: &Ended) -> Result<(), Failure> 
     if ended.is_truncated {
         context
             .screen
-            .note("the output was longer than the guest agent keeps; its end is missing");
+            .note("the output was truncated: it exceeded the guest agent's limit");
     }
     match ended.end {
         Some(End::ExitCode(0)) => Ok(()),
@@ -137,7 +138,7 @@ fn finish(context: &Context, doing: &str, ended: &Ended) -> Result<(), Failure> 
         Some(End::Signal(signal)) => std::process::exit(128 + signal),
         None => Err(Failure::BrokeOff {
             doing: doing.to_owned(),
-            why: "the guest does not say how the program ended".to_owned(),
+            why: "the guest did not report an exit status".to_owned(),
         }),
     }
 }

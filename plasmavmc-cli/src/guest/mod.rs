@@ -30,7 +30,7 @@ pub async fn run(context: &Context, command: GuestCommand) -> Result<(), Failure
         }
         GuestCommand::Ensure { vm } => ensure(context, vm).await,
         GuestCommand::Info { vm } => {
-            let doing = format!("ask the guest of {vm}");
+            let doing = format!("get guest information for {vm}");
             let request = DescribeGuestRequest { id: vm };
             let info = context.client.ask_patiently(&doing, request).await?;
             context.screen.one(&info, || info_text(&info))
@@ -56,7 +56,7 @@ async fn ensure(context: &Context, vm: String) -> Result<(), Failure> {
     let mut client = client(context, &doing).await?;
     context.screen.note(&format!("checking the guest of {vm}"));
     let Ok(answer) = timeout(REPAIRED_WITHIN, client.repair_guest(RepairGuestRequest { id: vm })).await else {
-        let why = format!("no answer within {} s", REPAIRED_WITHIN.as_secs());
+        let why = format!("timed out after {} s", REPAIRED_WITHIN.as_secs());
         return Err(Failure::BrokeOff { doing, why });
     };
     let answer = answer.map_err(|status| failed(&doing, &status))?.into_inner();

@@ -23,7 +23,7 @@ pub async fn run(context: &Context, command: ImageCommand) -> Result<(), Failure
         ImageCommand::List { available: true } => {
             let answer = context
                 .client
-                .ask("list what publishers offer", ListOffersRequest {})
+                .ask("list available images", ListOffersRequest {})
                 .await?;
             let offers = answer.offers;
             context
@@ -60,9 +60,9 @@ pub async fn run(context: &Context, command: ImageCommand) -> Result<(), Failure
             let doing = format!("delete image {name}");
             let request = DeleteImageRequest { name: name.clone() };
             context.client.ask(&doing, request).await?;
-            context.screen.note(&format!(
-                "image {name} is deleted; disks that were made from it keep it"
-            ));
+            context
+                .screen
+                .note(&format!("deleted image {name}; disks created from it are not affected"));
             Ok(())
         }
     }
@@ -77,7 +77,7 @@ async fn list(context: &Context) -> Result<(), Failure> {
     let images = all(context).await?;
     let screen = &context.screen;
     if images.is_empty() {
-        screen.note("no images; plasmavmc image list --available shows what 'plasmavmc image pull' can get");
+        screen.note("no images; to list the images that you can pull: plasmavmc image list --available");
     }
     screen.list(&images, || images_table(&images, screen.colours, screen.now_ms))
 }
@@ -166,9 +166,9 @@ pub async fn pull_missing(context: &Context, disks: &[Disk]) -> Result<(), Failu
 /// Pulls the image of a disk into the pool of the disk. If somebody else pulls it already, this waits for it.
 async fn pull_for(context: &Context, disk: &Disk) -> Result<(), Failure> {
     let name = &disk.image;
-    context.screen.note(&format!(
-        "the cluster does not have image {name} yet, so it is pulled first"
-    ));
+    context
+        .screen
+        .note(&format!("image {name} not found in the cluster; pulling it first"));
     let location = disk.location.as_ref().and_then(|location| location.location.as_ref());
     let pool = match location {
         Some(Location::Volume(volume)) => volume.pool.clone(),

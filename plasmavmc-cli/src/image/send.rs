@@ -25,7 +25,7 @@ const TAKES_WITHIN: Duration = Duration::from_secs(120);
 
 /// Sends a file. Returns the operation that makes it an image.
 pub async fn send(context: &Context, path: &Path, mut image: ImportedFile) -> Result<Operation, Failure> {
-    let doing = format!("send {}", path.display());
+    let doing = format!("upload {}", path.display());
     let opened = File::open(path).await;
     let file = opened.map_err(|error| Failure::io(doing.as_str(), error))?;
     let found = file.metadata().await;
@@ -67,7 +67,7 @@ async fn pass_on(
 ) -> Failure {
     let late = || Failure::BrokeOff {
         doing: doing.to_owned(),
-        why: format!("the server did not go on for {} s", TAKES_WITHIN.as_secs()),
+        why: format!("the server did not respond for {} s", TAKES_WITHIN.as_secs()),
     };
     let mut progress = Progress {
         done_bytes: 0,

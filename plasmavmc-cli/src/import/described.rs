@@ -56,7 +56,8 @@ impl Described {
             NicModel::E1000
         };
         if ours == NicModel::E1000 && !["", "e1000"].contains(&model.as_str()) {
-            self.notes.push(format!("card {name} is an e1000 instead of a {model}"));
+            self.notes
+                .push(format!("network card {name} uses e1000 instead of {model}"));
         }
         self.vm.nics.push(Nic {
             name,
@@ -104,6 +105,6 @@ pub fn size_mb(number: &str, unit: &str) -> Result<u64, String> {
     };
     let bytes = bytes.and_then(|bytes| bytes.checked_mul(number.parse().ok()?));
     Ok(bytes
-        .ok_or_else(|| format!("{number:?} in the unit {unit:?} is no size"))?
+        .ok_or_else(|| format!("invalid size {number:?} with unit {unit:?}"))?
         .div_ceil(1 << 20))
 }

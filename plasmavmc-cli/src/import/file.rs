@@ -45,7 +45,7 @@ pub async fn run(context: &Context, args: FileArgs) -> Result<(), Failure> {
         let mut line = StepLine::new(&context.screen);
         for (disk, image) in vm.disks.iter().zip(&images) {
             let Some(image) = image else { continue };
-            line.say(format!("copies {} to the cluster", disk.name));
+            line.say(format!("copying {} to the cluster", disk.name));
             send(&mut upload, &disk.name, image, &mut line).await?;
         }
         upload.write_uefi_vars(uefi_vars).await?;
@@ -55,16 +55,17 @@ pub async fn run(context: &Context, args: FileArgs) -> Result<(), Failure> {
             .try_for_each(Image::check_unchanged)
             .map(|()| upload)
     };
-    let ended = interruptible(context, "nothing remains here", sends)
+    let ended = interruptible(context, "import cancelled, no VM was created", sends)
         .await?
         .complete()
         .await?;
     if vm.disks.iter().any(|disk| disk.bus() == DiskBus::Sata) {
-        let hint = "if the guest does not find its disk, as cloud images do not on SATA, import it with --virtio";
+        let hint = "if the guest cannot find its disk (cloud images have no SATA driver), import it \
+             again with --virtio";
         context.screen.note(hint);
     }
     context.screen.one(&ended, || {
-        format!("{}; its screen: plasmavmc vm screen {}", arrived(vm), vm.name)
+        format!("{}; to view its screen: plasmavmc vm screen {}", arrived(vm), vm.name)
     })
 }
 
@@ -81,7 +82,7 @@ async fn open(files: &[PathBuf]) -> Result<(Described, Images), Failure> {
         [path] if has_ending(path, &["ovf", "xml"]) => (path, read_text(path)?, None),
         _ if files.iter().any(|path| has_ending(path, &["ova", "ovf", "xml"])) => {
             return Err(Failure::Usage(
-                "import one VM at a time: its file names its disks".to_owned(),
+                "import one VM at a time: specify only its definition file, which lists the disks".to_owned(),
             ));
         }
         disks => return of_disks(disks).await,
@@ -97,12 +98,12 @@ async fn open(files: &[PathBuf]) -> Result<(Described, Images), Failure> {
                 let (path, trusted) = (path.with_file_name("").join(&file.path), file.format.as_deref());
                 // An archive that was unpacked may have had links and devices in it.
                 if trusted.is_none() && path.symlink_metadata().is_ok_and(|it| !it.is_file()) {
-                    return Err(wrong(format!("its disk {} is no plain file", path.display())));
+                    return Err(wrong(format!("disk {} is not a regular file", path.display())));
                 }
                 Some(Image::open(&path, trusted).await?)
             }
             (Some(file), Some(members)) => {
-                let missing = || wrong(format!("its disk {} is not in it", file.path.display()));
+                let missing = || wrong(format!("disk {} not found in the archive", file.path.display()));
                 let (offset, size) = members.get(&file.path).ok_or_else(missing)?;
                 Some(Image::inside(path, *offset, *size).await?)
             }
@@ -112,12 +113,12 @@ async fn open(files: &[PathBuf]) -> Result<(Described, Images), Failure> {
 }
 
 pub(super) fn describe(text: &str, may_be_libvirt: bool) -> Result<Described, String> {
-    let document = roxmltree::Document::parse(text).map_err(|error| format!("it is no XML: {error}"))?;
+    let document = roxmltree::Document::parse(text).map_err(|error| format!("invalid XML: {error}"))?;
     let root = document.root_element();
     let found = match root.tag_name().name() {
         "Envelope" => ovf::read(root)?,
         "domain" if may_be_libvirt => libvirt::read(root)?,
-        _ => return Err("it is neither OVF nor a .xml file from 'virsh dumpxml'".to_owned()),
+        _ => return Err("expected OVF, or a .xml file from 'virsh dumpxml'".to_owned()),
     };
     match found.files.is_empty() {
         true => Err("the VM has no disk".to_owned()),
@@ -132,14 +133,15 @@ fn archive(path: &Path) -> io::Result<(String, Members)> {
     let (mut text, mut members) = (String::new(), Members::new());
     for entry in archive.entries_with_seek()? {
         // The error would quote binary data.
-        let entry =
-            entry.map_err(|_| io::Error::other("it is damaged, or no tar archive. If it is compressed, unpack it"))?;
+        let entry = entry.map_err(|_| {
+            io::Error::other("the file is damaged or not a tar archive. If it is compressed, unpack it")
+        })?;
         let (name, offset) = (
             PathBuf::from(entry.path()?.file_name().unwrap_or_default()),
             entry.raw_file_position(),
         );
         if offset.saturating_add(entry.size()) > length {
-            return Err(io::Error::other("its end is missing"));
+            return Err(io::Error::other("the file is truncated"));
         }
         members.insert(name.clone(), (offset, entry.size()));
         if text.is_empty() && name.extension().is_some_and(|ending| ending == "ovf") {
@@ -147,7 +149,7 @@ fn archive(path: &Path) -> io::Result<(String, Members)> {
         }
     }
     match text.is_empty() {
-        true => Err(io::Error::other("there is no .ovf file in it")),
+        true => Err(io::Error::other("no .ovf file found in the archive")),
         false => Ok((text, members)),
     }
 }
@@ -169,7 +171,7 @@ async fn of_disks(paths: &[PathBuf]) -> Result<(Described, Images), Failure> {
         images.push(Some(image));
     }
     set_usual(&mut found.vm, &VmDefaults::default());
-    let note = "a disk does not say what its VM had: --memory, --vcpus and --uefi do";
+    let note = "disk images contain no VM configuration: set it with --memory, --vcpus and --uefi";
     found.notes.push(note.to_owned());
     Ok((found, images))
 }
@@ -183,7 +185,8 @@ fn uefi_vars(found: &mut Described) -> Vec<u8> {
         .filter(fits)
         .and_then(|path| fs::read(path).ok());
     if vars.is_none() && found.vm.firmware() != Firmware::Bios {
-        let note = "the boot entries of UEFI are new; if the guest does not boot, start its boot loader in 'vm screen'";
+        let note = "UEFI boot entries are reset; if the guest does not boot, start its boot loader in \
+             'vm screen'";
         found.notes.push(note.to_owned());
     }
     vars.unwrap_or_default()

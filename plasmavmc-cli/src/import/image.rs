@@ -55,7 +55,7 @@ fn head(path: &Path, offset: u64) -> Result<[u8; 512], Failure> {
     let mut head = [0; 512];
     let read = File::open(path).and_then(|file| file.read_exact_at(&mut head, offset));
     read.map(|()| head).map_err(|error| match error.kind() {
-        io::ErrorKind::UnexpectedEof => failed(path, "it is too small for a disk"),
+        io::ErrorKind::UnexpectedEof => failed(path, "the file is too small to be a disk image"),
         _ => failed(path, error),
     })
 }
@@ -71,13 +71,13 @@ fn check_header(path: &Path, format: &str) -> Result<(), Failure> {
     if format == "vpc" && head.starts_with(b"conectix") && head[60..64] == DIFFERENCING {
         return Err(failed(
             path,
-            "it has only the changes since a snapshot. Merge it with its parent first",
+            "differencing disks are not supported. Merge the disk with its parent first",
         ));
     }
     // Where its data begins, the size of a block, and how many it has.
     let is_vdi = format == "vdi" && number(0x40) == 0xbeda_107f;
     if is_vdi && length < number(0x158) + number(0x178) * number(0x184) {
-        return Err(failed(path, "its end is missing"));
+        return Err(failed(path, "the file is truncated"));
     }
     Ok(())
 }
@@ -100,7 +100,7 @@ fn file_node(path: &Path) -> Result<Value, Failure> {
     let whole = path.canonicalize().and_then(|whole| Ok((whole.metadata()?, whole)));
     let (metadata, whole) = whole.map_err(|error| failed(path, error))?;
     if !metadata.is_file() && !metadata.file_type().is_block_device() {
-        return Err(failed(path, "it is neither a file nor a disk"));
+        return Err(failed(path, "not a regular file or block device"));
     }
     let driver = if metadata.file_type().is_block_device() {
         "host_device"
@@ -120,9 +120,9 @@ async fn run(path: &Path, command: &mut Command, reads: &Path, writes: Option<&P
     let ran = timeout(PART_WITHIN, ran).await;
     let output = ran.map_err(|late| failed(path, late))?;
     let output =
-        output.map_err(|error| failed(path, format!("this needs qemu-img (apt install qemu-utils): {error}")))?;
+        output.map_err(|error| failed(path, format!("qemu-img is required (apt install qemu-utils): {error}")))?;
     match String::from_utf8_lossy(&output.stderr).contains("\" lock") {
-        true => Err(failed(path, "it is in use. Shut its VM down first")),
+        true => Err(failed(path, "the disk is in use. Shut down its VM first")),
         false => Ok(output),
     }
 }
@@ -147,7 +147,7 @@ impl Image {
             (None, _) if path.to_string_lossy().ends_with("-flat.vmdk") => {
                 return Err(failed(
                     path,
-                    "it has only the data. Name the small .vmdk file beside it",
+                    "this is a VMDK data file. Specify the small .vmdk descriptor file next to it",
                 ));
             }
             (Some(format), _) | (_, Some(format @ ("raw" | "qcow2" | "vmdk" | "vdi" | "vhdx"))) => format,
@@ -156,8 +156,9 @@ impl Image {
             (_, Some("img") | None) => "raw",
             _ => {
                 return Err(Failure::Usage(format!(
-                    "{} is neither a VM (.ova, .ovf, .xml) nor a disk (.vmdk, .vdi, .vhd, .vhdx, .qcow2, .raw, .img). \
-                     Unpack it if it is compressed. For a .vmx or .vbox file, export an OVA, or name the disks",
+                    "{} is neither a VM (.ova, .ovf, .xml) nor a disk (.vmdk, .vdi, .vhd, .vhdx, \
+                     .qcow2, .raw, .img). Unpack it if it is compressed. For a .vmx or .vbox \
+                     file, export an OVA, or specify the disks",
                     path.display()
                 )));
             }
@@ -180,7 +181,8 @@ impl Image {
         {
             return Err(failed(
                 archive,
-                "a disk in it is no VMDK. Unpack it with tar, and import the .ovf file",
+                "the archive contains a disk that is not a VMDK. Unpack it with tar, and import \
+                 the .ovf file",
             ));
         }
         let size = size.next_multiple_of(512);
@@ -211,17 +213,14 @@ impl Image {
             .or(details["data-file"].as_str());
         if let Some(other) = other.filter(|_| !is_trusted) {
             let why = format!(
-                "it rests on the file {other:?}, as a snapshot does. If you trust it, import what this makes: \
-                 qemu-img convert -O qcow2 {} whole.qcow2",
+                "the disk depends on the file {other:?}, as a snapshot does. If you trust the \
+                 disk, flatten it and import the result: qemu-img convert -O qcow2 {} whole.qcow2",
                 quoted_if_needed(&path.to_string_lossy())
             );
             return Err(failed(path, why));
         }
         if extents.iter().any(is_cut_short) {
-            return Err(failed(
-                path,
-                "its end is missing, in the file beside it that has its data",
-            ));
+            return Err(failed(path, "the disk's data file is truncated"));
         }
         let mut command = Command::new("qemu-img");
         command.args(["check", "-q"]).arg(format!("json:{node}"));
@@ -232,7 +231,7 @@ impl Image {
         ) {
             return Err(failed(
                 path,
-                "it is damaged, or its end is missing: 'qemu-img check' says more",
+                "the file is damaged or truncated: run 'qemu-img check' for details",
             ));
         }
         let size_bytes = info["virtual-size"].as_u64().filter(|size| *size > 0);
@@ -241,7 +240,7 @@ impl Image {
             readable,
             modified,
             node,
-            size_bytes: size_bytes.ok_or_else(|| failed(path, "it is empty"))?,
+            size_bytes: size_bytes.ok_or_else(|| failed(path, "the disk is empty"))?,
         })
     }
 
@@ -273,7 +272,7 @@ impl Image {
         let is_same = modified(&self.path) == self.modified;
         is_same
             .then_some(())
-            .ok_or_else(|| failed(&self.path, "it has changed meanwhile. Shut its VM down first"))
+            .ok_or_else(|| failed(&self.path, "the disk changed during the import. Shut down its VM first"))
     }
 }
 

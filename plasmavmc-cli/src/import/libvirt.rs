@@ -13,7 +13,7 @@ pub fn read(domain: Node<'_, '_>) -> Result<Described, String> {
     found.vm.memory_mb = size_mb(text(domain, "memory"), unit.unwrap_or("KiB"))?;
     let counts = [attribute(child(domain, "vcpu"), "current"), text(domain, "vcpu")];
     found.vm.vcpus = counts.iter().find_map(|count| count.parse().ok()).unwrap_or(1);
-    board(&mut found, child(domain, "os").ok_or("it has no <os>")?)?;
+    board(&mut found, child(domain, "os").ok_or("missing <os> element")?)?;
     let mut order = Vec::new();
     for device in child(domain, "devices").iter().flat_map(Node::children) {
         match device.tag_name().name() {
@@ -25,7 +25,7 @@ pub fn read(domain: Node<'_, '_>) -> Result<Described, String> {
             "disk" if attribute(device, "device") == "lun" => found.devices.push("a SCSI device".to_owned()),
             "disk" => found
                 .notes
-                .push(format!("its {} drive is left out", attribute(device, "device"))),
+                .push(format!("the {} drive is not imported", attribute(device, "device"))),
             "interface" => card(&mut found, device),
             kind @ ("hostdev" | "tpm" | "filesystem" | "shmem") => found.devices.push(format!("<{kind}>")),
             _ => {}
@@ -39,7 +39,7 @@ pub fn read(domain: Node<'_, '_>) -> Result<Described, String> {
 fn board(found: &mut Described, os: Node<'_, '_>) -> Result<(), String> {
     let (system, arch) = (child(os, "type"), attribute(child(os, "type"), "arch"));
     if text(os, "type") != "hvm" || !["", "x86_64", "i686"].contains(&arch) {
-        return Err("it is no VM with the hardware of a PC".to_owned());
+        return Err("only fully virtualized x86 VMs are supported".to_owned());
     }
     let is_q35 = attribute(system, "machine").contains("q35");
     if !is_q35 {
@@ -69,11 +69,15 @@ fn disk(found: &mut Described, disk: Node<'_, '_>) -> Result<(), String> {
         .into_iter()
         .find(|path| !path.is_empty());
     let path = path.ok_or_else(|| {
-        format!("disk {name} is neither a file nor a device. Make it one, and name it in <source file='...'/>")
+        format!(
+            "disk {name} is neither a file nor a device. Convert it to a file, and specify the \
+             path in <source file='...'/>"
+        )
     })?;
     if all(disk, "encryption").chain(all(disk, "slice")).next().is_some() {
         return Err(format!(
-            "disk {name} is encrypted by its host, or a part of a file. Make it a plain file first"
+            "disk {name} is encrypted by the host, or is a slice of a file. Convert it to a plain \
+             file first"
         ));
     }
     let bus = match attribute(target, "bus") {
@@ -86,9 +90,9 @@ fn disk(found: &mut Described, disk: Node<'_, '_>) -> Result<(), String> {
         }
     };
     if child(disk, "shareable").or(child(disk, "readonly")).is_some() {
-        found.notes.push(format!(
-            "the VM gets a copy of disk {name} for itself, and may write it"
-        ));
+        found
+            .notes
+            .push(format!("disk {name} is imported as a private, writable copy"));
     }
     // As libvirt does, because a guest could write the header of another format into a raw disk.
     let format = Some(attribute(child(disk, "driver"), "type")).filter(|format| !format.is_empty());
@@ -99,14 +103,14 @@ fn disk(found: &mut Described, disk: Node<'_, '_>) -> Result<(), String> {
 
 fn card(found: &mut Described, card: Node<'_, '_>) {
     let network = match (attribute(card, "type"), attribute(child(card, "source"), "network")) {
-        ("hostdev", _) => return found.devices.push("a network card of its host".to_owned()),
+        ("hostdev", _) => return found.devices.push("a passthrough network card".to_owned()),
         ("user", _) | ("network", "default") => PRIVATE,
         _ => LAN,
     };
     if child(card, "vlan").is_some() {
         found
             .notes
-            .push("its VLAN is left out; --network names a network that has it".to_owned());
+            .push("the VLAN tag is not imported; use --network to select a network in that VLAN".to_owned());
     }
     let (model, mac) = (child(card, "model"), child(card, "mac"));
     found.add_nic(network, attribute(model, "type"), attribute(mac, "address"));

@@ -44,7 +44,8 @@ async fn adapt(
     if !devices.is_empty() && !args.without_devices {
         let devices = devices.join(", ");
         return Err(Failure::Usage(format!(
-            "{original} has what cannot come along: {devices}. Nothing was changed; --without-devices imports it all the same"
+            "{original} has devices that cannot be imported: {devices}. Nothing was changed; use \
+             --without-devices to import the VM without them"
         )));
     }
     vm.name = args.name.clone().unwrap_or(vm.name.clone());
@@ -57,12 +58,12 @@ async fn adapt(
     for (nic, network) in vm.nics.iter_mut().zip(args.network.iter().cycle()) {
         nic.network = Some(api::nic::Network::Named(network.clone()));
     }
-    let tell = |note: &String| context.screen.note(&format!("different here: {note}"));
+    let tell = |note: &String| context.screen.note(&format!("note: {note}"));
     notes.iter().for_each(tell);
     let others = all_vms(context, ListVmsRequest::default()).await?;
     if others.iter().any(|other| other.vmid == vm.vmid) {
         tell(&format!(
-            "vmid {} is taken, so it gets another one",
+            "vmid {} is already in use; a new one will be assigned",
             std::mem::take(&mut vm.vmid)
         ));
     }
@@ -71,8 +72,8 @@ async fn adapt(
 
 fn arrived(vm: &CreateVmRequest) -> String {
     match vm.powered_off {
-        true => format!("{} is here, switched off", vm.name),
-        false => format!("{} starts here", vm.name),
+        true => format!("{} was imported and is stopped", vm.name),
+        false => format!("{} was imported and is starting", vm.name),
     }
 }
 

@@ -17,10 +17,11 @@ const DISK_DRIVE: &str = "17";
 const LOGICAL_DISK: &str = "31";
 
 pub fn read<'a>(envelope: Node<'a, 'a>) -> Result<Described, String> {
-    let system = child(envelope, "VirtualSystem").ok_or("it has no VM, or several: export each one by itself")?;
+    let system =
+        child(envelope, "VirtualSystem").ok_or("the file contains no VM, or several: export each VM separately")?;
     let names = [text(system, "Name"), attribute(system, "id")];
     let mut found = Described::named(names.iter().find(|name| !name.is_empty()).unwrap_or(&"vm"));
-    let hardware = child(system, "VirtualHardwareSection").ok_or("it does not describe the hardware")?;
+    let hardware = child(system, "VirtualHardwareSection").ok_or("missing VirtualHardwareSection")?;
     // An appliance may come in several sizes.
     let sizes = || all(envelope, "Configuration");
     let size = attribute(
@@ -44,7 +45,7 @@ pub fn read<'a>(envelope: Node<'a, 'a>) -> Result<Described, String> {
             PROCESSOR => {
                 found.vm.vcpus = quantity
                     .parse()
-                    .map_err(|_| format!("it has {quantity:?} processors"))?
+                    .map_err(|_| format!("invalid number of vCPUs {quantity:?}"))?
             }
             MEMORY => found.vm.memory_mb = size_mb(quantity, text(item, "AllocationUnits"))?,
             ETHERNET => {
@@ -67,7 +68,7 @@ pub fn read<'a>(envelope: Node<'a, 'a>) -> Result<Described, String> {
         found.devices.push("a TPM".to_owned());
     }
     if all(system, "Property").next().is_some() {
-        let note = "the guest does not get the properties of the appliance, such as a password or an address";
+        let note = "appliance properties, such as a password or an address, are not passed to the guest";
         found.notes.push(note.to_owned());
     }
     Ok(found)
@@ -84,7 +85,7 @@ fn mac(text: &str) -> Option<String> {
 fn disk<'a>(found: &mut Described, envelope: Node<'a, 'a>, resource: &str) -> Result<(), String> {
     let id = resource.rsplit('/').next().unwrap_or_default();
     let disk = all(envelope, "Disk").find(|disk| attribute(*disk, "diskId") == id);
-    let disk = disk.ok_or_else(|| format!("it does not describe its disk {resource:?}"))?;
+    let disk = disk.ok_or_else(|| format!("disk {resource:?} is not defined"))?;
     // A guest from there may have no driver for virtio.
     let (bus, reference) = (DiskBus::Sata, attribute(disk, "fileRef"));
     let size_mb = size_mb(attribute(disk, "capacity"), attribute(disk, "capacityAllocationUnits"));
@@ -95,15 +96,16 @@ fn disk<'a>(found: &mut Described, envelope: Node<'a, 'a>, resource: &str) -> Re
     let file = all(envelope, "File").find(|file| attribute(*file, "id") == reference);
     let name = attribute(file, "href");
     if name.is_empty() || name.contains('/') || name.contains(char::is_control) {
-        return Err(format!("its disk {name:?} is not a file beside it"));
+        return Err(format!("disk {name:?} must be a file in the same directory"));
     }
     if !matches!(attribute(file, "compression"), "" | "identity") || !attribute(file, "chunkSize").is_empty() {
         return Err(format!(
-            "its disk {name} is compressed with gzip, or in pieces: unpack it, and import that file"
+            "disk {name} is compressed with gzip or split into chunks: unpack it, and import that \
+             file"
         ));
     }
     if !name.contains('.') || name.starts_with('.') {
-        return Err(format!("the name of its disk {name} does not show a format"));
+        return Err(format!("cannot determine the format of disk {name} from its name"));
     }
     let (path, format) = (name.into(), None);
     found.add_disk(bus, size_mb.unwrap_or(0), Some(DiskFile { path, format }));

@@ -36,11 +36,12 @@ pub async fn run(context: &Context, args: ProxmoxArgs) -> Result<(), Failure> {
     .await?;
     let runs = !source.is_stopped().await?;
     if runs && !args.yes {
-        confirm(&format!("Copy {there}, then shut it down there?"))?;
+        confirm(&format!("Copy {there}, then shut down the source VM?"))?;
     }
     let is_stopped = Cell::new(false);
     let remains = format!(
-        "nothing remains here; 'qm status {}' there shows whether the VM runs",
+        "import cancelled, no VM was created; check the source VM with 'qm status {}' on the \
+         Proxmox host",
         args.id
     );
     let copies = copy(context, &source, (&plan, &args.arrival), (runs, &is_stopped));
@@ -55,14 +56,18 @@ pub async fn run(context: &Context, args: ProxmoxArgs) -> Result<(), Failure> {
     let name = &plan.vm.name;
     // From here on it may exist, so the original is not started again.
     let ended = upload.complete().await;
-    let ended =
-        ended.inspect_err(|_| screen.note(&format!("{there} is off. Start it only if there is no VM {name} here")))?;
+    let ended = ended.inspect_err(|_| {
+        screen.note(&format!(
+            "{there} is stopped. Start it only if VM {name} does not exist in this cluster"
+        ))
+    })?;
     screen.one(&ended, || {
-        format!("{}; {there} is off, and otherwise as it was", arrived(&plan.vm))
+        format!("{}; {there} is stopped and otherwise unchanged", arrived(&plan.vm))
     })?;
     if plan.starts_at_boot {
         screen.note(&format!(
-            "it would start with its old host. Prevent that there: qm set {} --onboot 0",
+            "the source VM is still set to start at boot. Disable this on the Proxmox host: qm \
+             set {} --onboot 0",
             args.id
         ));
     }
@@ -72,11 +77,12 @@ pub async fn run(context: &Context, args: ProxmoxArgs) -> Result<(), Failure> {
 async fn start_again(context: &Context, source: &Source, there: &str) {
     let (screen, id) = (&context.screen, source.id);
     if source.is_stopped().await.unwrap_or(false) {
-        screen.note(&format!("{there} is started again"));
+        screen.note(&format!("restarting {there}"));
         source.start().await.unwrap_or_else(|also| screen.failure(&also));
     } else {
         screen.note(&format!(
-            "{there} was asked to shut down. If it does, start it there: qm start {id}"
+            "shutdown of {there} was already requested. If the VM stops, start it on the Proxmox \
+             host: qm start {id}"
         ));
     }
 }
@@ -96,18 +102,18 @@ async fn copy(
     }
     if runs {
         for (disk, volume) in &mut disks {
-            line.say(format!("copies {} while the VM runs", disk.name));
+            line.say(format!("copying {} while the VM is running", disk.name));
             pass(&mut upload, disk, volume, false, &mut line).await?;
         }
         upload.confirm().await?;
-        line.say("shuts the VM down".to_owned());
+        line.say("shutting down the source VM".to_owned());
         is_stopped.set(true);
         source.shut_down().await?;
     }
     for (disk, volume) in &mut disks {
         line.say(format!(
-            "sends {} of {}",
-            if runs { "what has changed" } else { "all" },
+            "copying {} of {}",
+            if runs { "changed blocks" } else { "all" },
             disk.name
         ));
         pass(&mut upload, disk, volume, true, &mut line).await?;
@@ -118,13 +124,13 @@ async fn copy(
     if !source.is_stopped().await? {
         is_stopped.set(false);
         return Err(Failure::Usage(
-            "somebody has started the VM there, so its copy is not complete".to_owned(),
+            "the source VM was started during the import, so the copy is incomplete".to_owned(),
         ));
     }
     let now = moving(source.id, &source.config().await?).ok();
     if now.is_none_or(|now| now.volumes != plan.volumes || now.uefi_vars != plan.uefi_vars) {
         return Err(Failure::Usage(
-            "somebody has changed the disks of the VM there: import it again".to_owned(),
+            "the disk configuration of the source VM changed during the import: import it again".to_owned(),
         ));
     }
     upload.confirm().await.map(|()| upload)
@@ -156,7 +162,8 @@ async fn pass(
             Read::End { .. } => {
                 let name = &disk.name;
                 return Err(Failure::Usage(format!(
-                    "disk {name} is larger than its VM says: run 'qm rescan' there"
+                    "disk {name} is larger than its configured size: run 'qm rescan' on the \
+                     Proxmox host"
                 )));
             }
         };

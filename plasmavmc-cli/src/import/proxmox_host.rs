@@ -86,7 +86,7 @@ impl Source {
         // For a VM under its HA, Proxmox only takes the request.
         while !self.is_stopped().await? {
             if begun.elapsed() > PATIENCE {
-                return Err(self.failed(&command, "the VM still runs"));
+                return Err(self.failed(&command, "the VM is still running"));
             }
             sleep(LOOK_EVERY).await;
         }
@@ -113,10 +113,7 @@ impl Source {
             .stdin(Stdio::piped())
             .spawn()
             .map_err(|error| self.failed("perl", error))?;
-        let output = child
-            .stdout
-            .take()
-            .ok_or_else(|| self.failed("perl", "it has no output"))?;
+        let output = child.stdout.take().ok_or_else(|| self.failed("perl", "no output"))?;
         Ok(Volume {
             name: volume.to_owned(),
             child,
@@ -152,7 +149,8 @@ impl Volume {
                     output.read_exact(&mut data).await.map(|_| Read::Block { offset, data })
                 }
                 _ => Err(std::io::Error::other(
-                    "the host prints something else; see that its shell prints nothing",
+                    "unexpected output from the host; make sure that its shell startup files \
+                     print nothing",
                 )),
             }
         };

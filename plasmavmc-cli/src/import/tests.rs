@@ -57,22 +57,22 @@ fn what_cannot_be_imported_is_refused_with_the_reason() {
     for (text, reason) in [
         (
             OVF.replace("shop-disk1.vmdk", "../../etc/shadow"),
-            "not a file beside it",
+            "must be a file in the same directory",
         ),
         (
             OVF.replace("ovf:id=\"file1\"", "ovf:id=\"file1\" ovf:compression=\"gzip\""),
             "gzip",
         ),
         (OVF.replace("VirtualSystem", "VirtualSystemCollection"), "several"),
-        (OVF.replace("2^30", "2^99"), "no size"),
+        (OVF.replace("2^30", "2^99"), "invalid size"),
         (OVF.replace("shop-disk1.vmdk", ".netrc"), "format"),
         (DOMAIN.replace("<driver", "<encryption/><driver"), "encrypted"),
-        (DOMAIN.replace("x86_64", "aarch64"), "hardware of a PC"),
+        (DOMAIN.replace("x86_64", "aarch64"), "only fully virtualized x86"),
         (
             DOMAIN.replace("file='/root.img'", "protocol='rbd'"),
             "neither a file nor a device",
         ),
-        (DOMAIN.replace("</domain>", ""), "no XML"),
+        (DOMAIN.replace("</domain>", ""), "invalid XML"),
     ] {
         let refused = describe(&text, true).unwrap_err();
         assert!(refused.contains(reason), "{refused}");

@@ -123,6 +123,6 @@ fn with_advice(status: &Status) -> Failure {
 fn silent() -> Failure {
     Failure::BrokeOff {
         doing: "the import".to_owned(),
-        why: "the server does not go on".to_owned(),
+        why: "the server stopped responding".to_owned(),
     }
 }

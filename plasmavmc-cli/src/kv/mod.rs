@@ -36,7 +36,7 @@ pub async fn run(context: &Context, command: KvCommand) -> Result<(), Failure> {
 }
 
 async fn get(context: &Context, key: &str, stale: bool) -> Result<(), Failure> {
-    let doing = format!("look at the key {key}");
+    let doing = format!("get key {key}");
     let response = context
         .client
         .ask(
@@ -48,7 +48,7 @@ async fn get(context: &Context, key: &str, stale: bool) -> Result<(), Failure> {
         )
         .await?;
     let Some(pair) = response.kv else {
-        let status = tonic::Status::not_found(format!("it is not there (at revision {})", response.revision));
+        let status = tonic::Status::not_found(format!("key not found (at revision {})", response.revision));
         return Err(Failure::refused(doing, &status));
     };
     let node = node_of(&pair, false);

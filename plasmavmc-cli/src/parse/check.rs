@@ -15,7 +15,7 @@ pub fn parse_check(text: &str) -> Result<Check, String> {
         Some(("port", port)) => parse_port(port).map(Check::Port),
         // systemctl would read a leading dash as an option.
         Some(("service", name)) if !name.is_empty() && !name.starts_with('-') => Ok(Check::Service(name.to_owned())),
-        _ => Err(format!("{text:?} is no check; write port=80 or service=nginx")),
+        _ => Err(format!("invalid check {text:?}; use port=80 or service=nginx")),
     }
 }
 
@@ -28,7 +28,7 @@ mod tests {
         assert_eq!(parse_check("port=80"), Ok(Check::Port(80)));
         assert_eq!(parse_check("service=nginx"), Ok(Check::Service("nginx".to_owned())));
         for bad in ["nginx", "service=", "service=--all", "file=x", "port=http"] {
-            assert!(parse_check(bad).unwrap_err().contains("write "), "{bad}");
+            assert!(parse_check(bad).unwrap_err().contains("; use "), "{bad}");
         }
     }
 }

@@ -166,11 +166,11 @@ fn size(pairs: &mut Pairs<'_>) -> Result<u64, String> {
     let Some(size) = pairs.take("size") else {
         return match pairs.has("image") {
             true => Ok(0),
-            false => Err("the size is missing; add size=10G".to_owned()),
+            false => Err("size is required; add size=10G".to_owned()),
         };
     };
     match parse_size_mb(size).map_err(|problem| format!("size {problem}"))? {
-        0 => Err("size is 0; a disk has at least 1M".to_owned()),
+        0 => Err("size is 0; the minimum is 1M".to_owned()),
         size_mb => Ok(size_mb),
     }
 }
@@ -180,21 +180,25 @@ fn iops(pairs: &mut Pairs<'_>) -> Result<u32, String> {
         return Ok(0);
     };
     let number = text.parse::<u32>().ok().filter(|iops| *iops > 0);
-    number.ok_or_else(|| format!("iops is {text:?}; write how many reads and writes a second are allowed, such as 500"))
+    number.ok_or_else(|| {
+        format!("iops is {text:?}; expected a positive number of I/O operations per second, such as 500")
+    })
 }
 
 fn location(pairs: &mut Pairs<'_>) -> Result<DiskLocation, String> {
     let has_volume = pairs.has("volume");
     let location = match (pairs.take("path"), pairs.take("pool")) {
-        (Some(_), Some(_)) => return Err("path and pool are both given; a disk is in one place".to_owned()),
-        (Some(_), None) if has_volume => return Err("volume needs pool, and excludes path".to_owned()),
-        (Some(_), None) if pairs.has("image") => return Err("image needs pool, and excludes path".to_owned()),
+        (Some(_), Some(_)) => return Err("path and pool cannot be used together".to_owned()),
+        (Some(_), None) if has_volume => return Err("volume requires pool and cannot be used with path".to_owned()),
+        (Some(_), None) if pairs.has("image") => {
+            return Err("image requires pool and cannot be used with path".to_owned());
+        }
         (Some(path), None) => file(path, "path")?,
         (None, Some(pool)) => disk_location::Location::Volume(Volume {
             pool: pool.to_owned(),
             volume: pairs.take("volume").unwrap_or_default().to_owned(),
         }),
-        (None, None) if has_volume => return Err("volume needs pool; add pool=default".to_owned()),
+        (None, None) if has_volume => return Err("volume requires pool; add pool=default".to_owned()),
         (None, None) => disk_location::Location::Volume(Volume {
             pool: USUAL_POOL.to_owned(),
             volume: String::new(),
@@ -208,9 +212,9 @@ fn location(pairs: &mut Pairs<'_>) -> Result<DiskLocation, String> {
 /// The id of the deleted VM that left the volume behind. An id, because the name of a deleted VM is no longer known.
 fn kept_from(pairs: &mut Pairs<'_>, has_volume: bool) -> Result<String, String> {
     match pairs.take("kept-from") {
-        Some(_) if !has_volume => Err("kept-from needs pool and volume: the ones that were kept".to_owned()),
+        Some(_) if !has_volume => Err("kept-from requires pool and volume of the kept disk".to_owned()),
         Some(id) if uuid::Uuid::try_parse(id).is_err() => Err(format!(
-            "kept-from is {id:?}; write the id that `vm delete --keep-disks` printed"
+            "kept-from is {id:?}; expected the ID printed by `vm delete --keep-disks`"
         )),
         id => Ok(id.unwrap_or_default().to_owned()),
     }
@@ -221,12 +225,12 @@ fn backing(pairs: &mut Pairs<'_>) -> Result<Vec<BackingImage>, String> {
     let format = pairs.take_word("from-format", FORMATS)?;
     let Some(from) = pairs.take("from") else {
         return match format {
-            Some(_) => Err("from-format is given without from".to_owned()),
+            Some(_) => Err("from-format requires from".to_owned()),
             None => Ok(Vec::new()),
         };
     };
     if pairs.has("image") {
-        return Err("image and from are both given; a disk is made from one of them".to_owned());
+        return Err("image and from cannot be used together".to_owned());
     }
     let location = match from.split_once(':') {
         Some((pool, volume)) if !from.starts_with('/') && !pool.is_empty() && !volume.is_empty() => {
@@ -251,7 +255,7 @@ fn file(path: &str, key: &str) -> Result<disk_location::Location, String> {
     if path.starts_with('/') {
         Ok(disk_location::Location::Path(path.to_owned()))
     } else {
-        Err(format!("{key} is {path:?}; a host needs an absolute path"))
+        Err(format!("{key} is {path:?}; expected an absolute path on the host"))
     }
 }
 
@@ -351,43 +355,52 @@ mod tests {
     #[test]
     fn what_is_no_disk_is_told_why() {
         let table = [
-            ("", "nothing between two commas"),
-            ("/x.qcow2", "\"/x.qcow2\" is unknown; path=, pool="),
-            ("path=/x", "the size is missing; add size=10G"),
-            ("path=x,size=1G", "path is \"x\"; a host needs an absolute path"),
-            ("path=/x,pool=p,size=1G", "path and pool are both given"),
-            ("path=/x,volume=v,size=1G", "volume needs pool, and excludes path"),
-            ("volume=v,size=1G", "volume needs pool; add pool=default"),
+            ("", "empty option or extra comma"),
+            ("/x.qcow2", "unknown option \"/x.qcow2\"; expected one of path=, pool="),
+            ("path=/x", "size is required; add size=10G"),
+            ("path=x,size=1G", "path is \"x\"; expected an absolute path on the host"),
+            ("path=/x,pool=p,size=1G", "path and pool cannot be used together"),
+            (
+                "path=/x,volume=v,size=1G",
+                "volume requires pool and cannot be used with path",
+            ),
+            ("volume=v,size=1G", "volume requires pool; add pool=default"),
             ("path=/x,size=10", "size \"10\" has no unit"),
             ("path=/x,size=0M", "size is 0"),
-            ("path=/x,size=1G,size=2G", "size is given twice"),
+            ("path=/x,size=1G,size=2G", "size is specified twice"),
             ("path=/x,size=", "size has no value"),
-            ("path=/x,size", "size has no value; write size=..."),
-            ("path=/x,size=1G,", "nothing between two commas"),
-            ("path=/x,size=1G,colour=red", "\"colour\" is unknown"),
+            ("path=/x,size", "size has no value; use size=..."),
+            ("path=/x,size=1G,", "empty option or extra comma"),
+            ("path=/x,size=1G,colour=red", "unknown option \"colour\""),
             (
                 "path=/x,size=1G,format=vmdk",
-                "format is \"vmdk\"; qcow2, raw are allowed",
+                "format is \"vmdk\"; expected one of qcow2, raw",
             ),
-            ("path=/x,size=1G,bus=ide", "bus is \"ide\"; virtio-blk"),
+            ("path=/x,size=1G,bus=ide", "bus is \"ide\"; expected one of virtio-blk"),
             (
                 "path=/x,size=1G,readonly=maybe",
-                "readonly is \"maybe\"; true, false are allowed",
+                "readonly is \"maybe\"; expected one of true, false",
             ),
             (
                 "path=/x,size=1G,from=image",
-                "from is \"image\"; a host needs an absolute path",
+                "from is \"image\"; expected an absolute path on the host",
             ),
-            ("pool=p,size=1G,kept-from=x", "kept-from needs pool and volume"),
+            ("pool=p,size=1G,kept-from=x", "kept-from requires pool and volume"),
             (
                 "pool=p,volume=v,size=1G,kept-from=db",
-                "kept-from is \"db\"; write the id",
+                "kept-from is \"db\"; expected the ID",
             ),
-            ("path=/x,size=1G,from-format=raw", "from-format is given without from"),
-            ("path=/x,image=debian-12", "image needs pool, and excludes path"),
-            ("pool=p,image=debian-12,from=/x", "image and from are both given"),
+            ("path=/x,size=1G,from-format=raw", "from-format requires from"),
+            (
+                "path=/x,image=debian-12",
+                "image requires pool and cannot be used with path",
+            ),
+            (
+                "pool=p,image=debian-12,from=/x",
+                "image and from cannot be used together",
+            ),
             ("pool=p,image=debian-12,size=0M", "size is 0"),
-            ("path=/x,size=1G,iops=0", "iops is \"0\"; write how many"),
+            ("path=/x,size=1G,iops=0", "iops is \"0\"; expected a positive number"),
             ("path=/x,size=1G,bandwidth=50", "bandwidth \"50\" has no unit"),
             ("pool=p,image=./x.qcow2", "plasmavmc image import ./x.qcow2 --name NAME"),
         ];

@@ -20,7 +20,8 @@ const COMPRESSED: [&str; 3] = ["gz", "xz", "zst"];
 pub fn parse_image(text: &str) -> Result<String, String> {
     match text.contains('/') {
         true => Err(format!(
-            "this is not the name of an image; import it first: plasmavmc image import {text} --name NAME"
+            "expected an image name; import the file first: plasmavmc image import {text} --name \
+             NAME"
         )),
         false => Ok(text.to_owned()),
     }
@@ -28,7 +29,7 @@ pub fn parse_image(text: &str) -> Result<String, String> {
 
 pub fn parse_image_format(text: &str) -> Result<ImageFormat, String> {
     let known = FORMATS.iter().find(|(word, _)| *word == text);
-    let refusal = || format!("{text:?} is no format of an image; {} are allowed", words());
+    let refusal = || format!("unknown image format {text:?}; expected one of {}", words());
     known.map(|(_, format)| *format).ok_or_else(refusal)
 }
 
@@ -48,7 +49,7 @@ pub fn format_of_file(source: &str) -> Result<ImageFormat, String> {
     }
     let refusal = |_| {
         format!(
-            "the name {name:?} does not say the format of the image; add --format, with {}",
+            "cannot determine the image format from the name {name:?}; add --format with one of {}",
             words()
         )
     };
@@ -64,7 +65,7 @@ pub fn image_name_of_file(source: &str) -> Result<String, String> {
         name = stem;
     }
     let name = ImageName::new(name).map(String::from);
-    name.map_err(|invalid| format!("the file gives no name for the image: {invalid}; add --name"))
+    name.map_err(|invalid| format!("cannot derive an image name from the file name: {invalid}; add --name"))
 }
 
 /// The last part of a path or an address.
@@ -99,7 +100,10 @@ mod tests {
     fn what_a_name_does_not_say_has_to_be_given() {
         for source in ["ubuntu.img", "disk", ""] {
             let error = format_of_file(source).unwrap_err();
-            assert!(error.contains("add --format, with qcow2, raw"), "{source}: {error}");
+            assert!(
+                error.contains("add --format with one of qcow2, raw"),
+                "{source}: {error}"
+            );
         }
         for source in ["disk.qcow2.gz", "disk.raw.XZ", "https://nas/disk.zst?key=1"] {
             let error = format_of_file(source).unwrap_err();

@@ -3,7 +3,7 @@
 /// Parses a label with its value.
 pub fn parse_label(text: &str) -> Result<(String, String), String> {
     match parse_label_change(text)? {
-        (_, value) if value.is_empty() => Err(format!("{text:?} has no value; write KEY=VALUE")),
+        (_, value) if value.is_empty() => Err(format!("{text:?} has no value; expected KEY=VALUE")),
         label => Ok(label),
     }
 }
@@ -12,7 +12,7 @@ pub fn parse_label(text: &str) -> Result<(String, String), String> {
 pub fn parse_label_change(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-        _ => Err(format!("{text:?} is no label; write KEY=VALUE, such as env=prod")),
+        _ => Err(format!("invalid label {text:?}; expected KEY=VALUE, such as env=prod")),
     }
 }
 
@@ -26,7 +26,7 @@ mod tests {
         assert_eq!(parse_label("env=prod"), label("env", "prod"));
         assert_eq!(parse_label_change("env="), label("env", ""));
         for bad in ["env", "env=", "=prod", ""] {
-            assert!(parse_label(bad).unwrap_err().contains("write KEY=VALUE"), "{bad}");
+            assert!(parse_label(bad).unwrap_err().contains("expected KEY=VALUE"), "{bad}");
         }
     }
 }

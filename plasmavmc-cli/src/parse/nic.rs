@@ -32,9 +32,9 @@ pub fn parse_nic(text: &str) -> Result<Nic, String> {
         (false, Some(bridge), None) => nic::Network::Bridge(bridge.to_owned()),
         (false, None, Some(network)) => nic::Network::Named(network.to_owned()),
         (false, None, None) => {
-            return Err("it is plugged into nothing; add user, bridge=br0 or network=lan".to_owned());
+            return Err("no network specified; add user, bridge=br0 or network=lan".to_owned());
         }
-        _ => return Err("it is plugged into more than one of user, bridge and network".to_owned()),
+        _ => return Err("cannot specify more than one of user, bridge and network".to_owned()),
     };
     let mac = pairs.take("mac").map(str::parse::<MacAddress>).transpose();
     let queues = pairs
@@ -43,7 +43,9 @@ pub fn parse_nic(text: &str) -> Result<Nic, String> {
         .unwrap_or(("", Ok(0)));
     let address = pairs.take("address").unwrap_or_default();
     if !address.is_empty() && address.parse::<Ipv4Addr>().is_err() {
-        return Err(format!("address is {address:?}; write it like 10.90.1.20"));
+        return Err(format!(
+            "address is {address:?}; expected an IPv4 address such as 10.90.1.20"
+        ));
     }
     Ok(Nic {
         name: pairs.take("name").unwrap_or_default().to_owned(),
@@ -55,7 +57,7 @@ pub fn parse_nic(text: &str) -> Result<Nic, String> {
         model: pairs.take_word("model", MODELS)?.unwrap_or_default().into(),
         queues: queues
             .1
-            .map_err(|_| format!("queues is {:?}; a number is allowed", queues.0))?,
+            .map_err(|_| format!("queues is {:?}; expected a number", queues.0))?,
         address: address.to_owned(),
         bandwidth_mb: parse_bandwidth_mb(pairs.take("bandwidth"))?,
     })
@@ -65,7 +67,9 @@ pub fn parse_nic(text: &str) -> Result<Nic, String> {
 pub fn parse_bridge_at(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((host, bridge)) if !host.is_empty() => Ok((host.to_owned(), bridge.to_owned())),
-        _ => Err(format!("{text:?} names no host; write HOST=BRIDGE, such as h3=vmbr0")),
+        _ => Err(format!(
+            "missing host in {text:?}; expected HOST=BRIDGE, such as h3=vmbr0"
+        )),
     }
 }
 
@@ -121,21 +125,27 @@ mod tests {
     #[test]
     fn what_is_no_card_is_told_why() {
         let table = [
-            ("br0", "\"br0\" is unknown; bridge=, network="),
-            ("bridge", "bridge has no value; write bridge=..."),
+            ("br0", "unknown option \"br0\"; expected one of bridge=, network="),
+            ("bridge", "bridge has no value; use bridge=..."),
             (
                 "model=virtio",
-                "plugged into nothing; add user, bridge=br0 or network=lan",
+                "no network specified; add user, bridge=br0 or network=lan",
             ),
-            ("user=false", "plugged into nothing"),
+            ("user=false", "no network specified"),
             ("user,bridge=br0", "more than one of user, bridge and network"),
             ("bridge=br0,network=lan", "more than one of"),
-            ("bridge=br0,bandwidth=0M", "bandwidth is 0; write how many bytes"),
+            (
+                "bridge=br0,bandwidth=0M",
+                "bandwidth is 0; expected a positive number of bytes",
+            ),
             ("bridge=br0,mac=1", "\"1\" is not of the form 52:54:00:12:34:56"),
-            ("bridge=br0,mac=01:00:00:00:00:00", "means a group, not one card"),
-            ("user,model=ne2k", "model is \"ne2k\"; virtio, e1000 are allowed"),
-            ("bridge=br0,queues=many", "queues is \"many\"; a number is allowed"),
-            ("network=lan,address=10.90.1", "address is \"10.90.1\"; write it like"),
+            ("bridge=br0,mac=01:00:00:00:00:00", "is a multicast address"),
+            ("user,model=ne2k", "model is \"ne2k\"; expected one of virtio, e1000"),
+            ("bridge=br0,queues=many", "queues is \"many\"; expected a number"),
+            (
+                "network=lan,address=10.90.1",
+                "address is \"10.90.1\"; expected an IPv4 address",
+            ),
         ];
         for (text, says) in table {
             let error = parse_nic(text).unwrap_err();

@@ -15,7 +15,7 @@ pub fn whole_number(
                 u32::MAX => format!("{least} or more"),
                 most => format!("from {least} to {most}"),
             };
-            format!("write a whole number, {allowed}, such as {example}")
+            format!("expected a whole number, {allowed}, such as {example}")
         })
     }
 }
@@ -29,10 +29,10 @@ mod tests {
         let count = whole_number(1..=100, 3);
         assert_eq!((count("1"), count("100")), (Ok(1), Ok(100)));
         for bad in ["", "two", "0", "101", "-1", "1.5", "99999999999"] {
-            let expected = "write a whole number, from 1 to 100, such as 3";
+            let expected = "expected a whole number, from 1 to 100, such as 3";
             assert_eq!(count(bad).unwrap_err(), expected, "{bad}");
         }
         let open = whole_number(1..=u32::MAX, 2)("x").unwrap_err();
-        assert_eq!(open, "write a whole number, 1 or more, such as 2");
+        assert_eq!(open, "expected a whole number, 1 or more, such as 2");
     }
 }

@@ -19,13 +19,16 @@ impl<'a> Pairs<'a> {
                 None => return Err(without_value(part, keys, flags)),
             };
             if !keys.contains(&key) && !flags.contains(&key) {
-                return Err(format!("{key:?} is unknown; {} are allowed", listed(keys, flags)));
+                return Err(format!(
+                    "unknown option {key:?}; expected one of {}",
+                    listed(keys, flags)
+                ));
             }
             if value.is_empty() {
                 return Err(format!("{key} has no value"));
             }
             if values.insert(key, value).is_some() {
-                return Err(format!("{key} is given twice"));
+                return Err(format!("{key} is specified twice"));
             }
         }
         Ok(Self { values })
@@ -47,7 +50,7 @@ impl<'a> Pairs<'a> {
         let known = words.iter().find(|(word, _)| *word == text);
         known.map(|(_, value)| Some(*value)).ok_or_else(|| {
             let allowed: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
-            format!("{key} is {text:?}; {} are allowed", allowed.join(", "))
+            format!("{key} is {text:?}; expected one of {}", allowed.join(", "))
         })
     }
 
@@ -61,14 +64,11 @@ impl<'a> Pairs<'a> {
 
 fn without_value(part: &str, keys: &[&str], flags: &[&str]) -> String {
     if part.is_empty() {
-        format!(
-            "there is nothing between two commas or at an end; {} are allowed",
-            listed(keys, flags)
-        )
+        format!("empty option or extra comma; expected one of {}", listed(keys, flags))
     } else if keys.contains(&part) {
-        format!("{part} has no value; write {part}=...")
+        format!("{part} has no value; use {part}=...")
     } else {
-        format!("{part:?} is unknown; {} are allowed", listed(keys, flags))
+        format!("unknown option {part:?}; expected one of {}", listed(keys, flags))
     }
 }
 

@@ -17,9 +17,10 @@ pub fn parse_vm(text: &str) -> Result<String, String> {
 
 /// `500ms`, `30s`, `5m`.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let duration = humantime::parse_duration(text).map_err(|error| format!("{error}; write 500ms, 30s or 5m"))?;
+    let duration = humantime::parse_duration(text)
+        .map_err(|error| format!("{error}; expected a duration such as 500ms, 30s or 5m"))?;
     if duration.is_zero() || duration > MAX_WAIT {
-        return Err("more than nothing and at most 7 days are allowed".to_owned());
+        return Err("must be greater than zero and at most 7 days".to_owned());
     }
     Ok(duration)
 }
@@ -32,7 +33,7 @@ pub fn parse_restart(text: &str) -> Result<RestartPolicy, String> {
             ..RestartPolicy::default()
         });
     }
-    let wrong = || format!("{text:?} is no restart policy; write never, or tries within a time such as 3/10m");
+    let wrong = || format!("invalid restart policy {text:?}; expected never, or ATTEMPTS/PERIOD such as 3/10m");
     let (tries, window) = text.split_once('/').ok_or_else(wrong)?;
     let tries = tries.parse::<u32>().ok().filter(|tries| *tries > 0).ok_or_else(wrong)?;
     let window = parse_duration(window).map_err(|problem| format!("{}: {problem}", wrong()))?;
@@ -53,7 +54,11 @@ pub fn parse_dependency(text: &str) -> Result<Dependency, String> {
         None => (text, DependencyReached::Ready),
         Some((vm, "ready")) => (vm, DependencyReached::Ready),
         Some((vm, "running")) => (vm, DependencyReached::Running),
-        Some((_, word)) => return Err(format!("{text:?} waits for {word:?}; ready and running are allowed")),
+        Some((_, word)) => {
+            return Err(format!(
+                "invalid condition {word:?} in {text:?}; expected ready or running"
+            ));
+        }
     };
     Ok(Dependency {
         vm: parse_vm(vm)?,
@@ -98,9 +103,9 @@ mod tests {
         assert_eq!(parse_dependency("db"), on("db", DependencyReached::Ready));
         assert_eq!(parse_dependency("101:running"), on("101", DependencyReached::Running));
         let table = [
-            ("db:up", "waits for \"up\"; ready and running"),
-            ("", "give an id"),
-            (":ready", "give an id"),
+            ("db:up", "\"up\" in \"db:up\"; expected ready or running"),
+            ("", "expected an id"),
+            (":ready", "expected an id"),
         ];
         for (bad, says) in table {
             let error = parse_dependency(bad).unwrap_err();

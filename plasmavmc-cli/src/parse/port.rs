@@ -15,14 +15,17 @@ pub fn parse_exposed_port(text: &str) -> Result<ExposedPort, String> {
         })
     });
     exposed.ok_or_else(|| {
-        format!("{text:?} names no ports; write PORT:GUEST_PORT, such as 8080:80, with numbers from 1 to 65535")
+        format!(
+            "invalid port forwarding {text:?}; use PORT:GUEST_PORT, such as 8080:80, with ports \
+             from 1 to 65535"
+        )
     })
 }
 
 /// Parses a port of the hosts.
 pub fn parse_port(text: &str) -> Result<u16, String> {
     let port = text.parse::<NonZeroU16>().map(NonZeroU16::get);
-    port.map_err(|_| format!("{text:?} is no port; write one number from 1 to 65535, such as 8080"))
+    port.map_err(|_| format!("invalid port {text:?}; use a number from 1 to 65535, such as 8080"))
 }
 
 /// Parses the ports at which a VM accepts connections. The API has an empty text for all ports.

@@ -12,7 +12,7 @@ pub fn parse_ready_when(text: &str) -> Result<ReadyWhen, String> {
         Some(("script", script)) if !script.trim().is_empty() => (0, script),
         _ => {
             return Err(format!(
-                "{text:?} is nothing to ask a guest for; write port:5432, script:'pg_isready -q' or agent"
+                "invalid readiness check {text:?}; use port:5432, script:'pg_isready -q' or agent"
             ));
         }
     };
@@ -34,7 +34,7 @@ mod tests {
         check("script:test -e /run/a:b", 0, "test -e /run/a:b");
         check("agent", 0, "");
         for bad in ["", "5432", "port:", "port:http", "script: ", "agent:", "file:/x"] {
-            assert!(parse_ready_when(bad).unwrap_err().contains("write "), "{bad}");
+            assert!(parse_ready_when(bad).unwrap_err().contains("; use "), "{bad}");
         }
     }
 }

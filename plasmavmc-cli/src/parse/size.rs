@@ -10,10 +10,12 @@ pub fn parse_size_mb(text: &str) -> Result<u64, String> {
         .unwrap_or(text.len());
     let (number, unit) = text.split_at(number_ends);
     if number.is_empty() {
-        return Err(format!("{text:?} is no size; write 512M, 4G or 1T"));
+        return Err(format!(
+            "{text:?} is not a valid size; use a value such as 512M, 4G or 1T"
+        ));
     }
     if unit.is_empty() {
-        return Err(format!("{text:?} has no unit; write {number}M or {number}G"));
+        return Err(format!("{text:?} has no unit; use {number}M or {number}G"));
     }
     let letter = unit
         .strip_suffix("iB")
@@ -21,9 +23,9 @@ pub fn parse_size_mb(text: &str) -> Result<u64, String> {
         .unwrap_or(unit);
     let known = UNITS.iter().find(|(name, _)| name.eq_ignore_ascii_case(letter));
     let Some((_, mb)) = known else {
-        return Err(format!("{text:?} has the unit {unit:?}; M, G and T are allowed"));
+        return Err(format!("{text:?} has the unit {unit:?}; expected M, G or T"));
     };
-    in_mb(number, *mb).ok_or_else(|| format!("{text:?} is no whole number of MiB, or too large"))
+    in_mb(number, *mb).ok_or_else(|| format!("{text:?} is not a whole number of MiB, or is too large"))
 }
 
 /// A bandwidth in MiB per second; 0 if none is given, which means no limit.
@@ -32,7 +34,7 @@ pub fn parse_bandwidth_mb(text: Option<&str>) -> Result<u64, String> {
         return Ok(0);
     };
     match parse_size_mb(text).map_err(|problem| format!("bandwidth {problem}"))? {
-        0 => Err("bandwidth is 0; write how many bytes a second are allowed, such as 50M".to_owned()),
+        0 => Err("bandwidth is 0; expected a positive number of bytes per second, such as 50M".to_owned()),
         mb => Ok(mb),
     }
 }
@@ -89,16 +91,16 @@ mod tests {
     #[test]
     fn what_is_no_size_is_told_why() {
         let table = [
-            ("", "is no size; write 512M"),
-            ("G", "is no size"),
-            ("-1G", "is no size"),
-            ("512", "has no unit; write 512M or 512G"),
-            ("512K", "unit \"K\"; M, G and T are allowed"),
+            ("", "is not a valid size; use a value such as 512M"),
+            ("G", "is not a valid size"),
+            ("-1G", "is not a valid size"),
+            ("512", "has no unit; use 512M or 512G"),
+            ("512K", "unit \"K\"; expected M, G or T"),
             ("4 G", "unit \" G\""),
-            ("1.3G", "no whole number of MiB"),
-            ("1.G", "no whole number of MiB"),
-            (".5G", "no whole number of MiB"),
-            ("1.2.3G", "no whole number of MiB"),
+            ("1.3G", "not a whole number of MiB"),
+            ("1.G", "not a whole number of MiB"),
+            (".5G", "not a whole number of MiB"),
+            ("1.2.3G", "not a whole number of MiB"),
             ("99999999999999999999G", "too large"),
             ("18446744073709551615T", "too large"),
         ];

@@ -15,14 +15,15 @@ pub fn short_id(id: &str) -> &str {
 
 fn consistency(word: &str) -> Cell {
     match word {
-        "crash" => Cell::toned("not frozen", Tone::Warning),
+        "crash" => Cell::toned("crash-consistent", Tone::Warning),
+        "frozen" => "consistent".to_owned().into(),
         "off" => "VM was off".to_owned().into(),
         other => other.to_owned().into(),
     }
 }
 
 pub fn snapshots_table(snapshots: &[Snapshot], colours: bool, now_ms: u64) -> String {
-    let mut table = Table::new(&["NAME", "TAKEN", "AGE", "FILE SYSTEMS", "HOSTS", "DESCRIPTION"]);
+    let mut table = Table::new(&["NAME", "CREATED", "AGE", "CONSISTENCY", "HOSTS", "DESCRIPTION"]);
     for snapshot in snapshots {
         table.row(vec![
             snapshot.name.clone().into(),
@@ -30,7 +31,7 @@ pub fn snapshots_table(snapshots: &[Snapshot], colours: bool, now_ms: u64) -> St
             Cell::number(age(now_ms, snapshot.created_at_ms)),
             consistency(&snapshot.consistency),
             match snapshot.hosts.as_slice() {
-                [] => Cell::toned("none that answers", Tone::Bad),
+                [] => Cell::toned("none reachable", Tone::Bad),
                 hosts => hosts.join(",").into(),
             },
             snapshot.description.clone().into(),
@@ -39,7 +40,7 @@ pub fn snapshots_table(snapshots: &[Snapshot], colours: bool, now_ms: u64) -> St
     or_else(
         &table,
         colours,
-        "it has no snapshot; 'plasmavmc vm snapshot create' takes one",
+        "no snapshots; create one with 'plasmavmc vm snapshot create'",
     )
 }
 
@@ -52,7 +53,7 @@ fn or_else(table: &Table, colours: bool, empty: &str) -> String {
 }
 
 pub fn backups_table(backups: &[VmBackup], colours: bool, now_ms: u64) -> String {
-    let mut table = Table::new(&["ID", "VM", "MADE", "AGE", "FILE SYSTEMS", "PLAN", "DATA", "ADDED"]);
+    let mut table = Table::new(&["ID", "VM", "CREATED", "AGE", "CONSISTENCY", "PLAN", "DATA", "ADDED"]);
     let newest: BTreeMap<&String, &String> = backups.iter().map(|it| (&it.vm_name, &it.vm_id)).collect();
     for backup in backups {
         let vm = match *newest[&backup.vm_name] == backup.vm_id {
@@ -70,15 +71,11 @@ pub fn backups_table(backups: &[VmBackup], colours: bool, now_ms: u64) -> String
             Cell::number(show_bytes(backup.added_bytes)),
         ]);
     }
-    or_else(
-        &table,
-        colours,
-        "there is no backup; 'plasmavmc backup create' makes one",
-    )
+    or_else(&table, colours, "no backups; create one with 'plasmavmc backup create'")
 }
 
 pub fn states_table(states: &[BackupState], colours: bool, now_ms: u64) -> String {
-    let mut table = Table::new(&["VM", "TARGET", "PLAN", "LAST BACKUP", "KNOWN TO BOOT", "PROBLEM"]);
+    let mut table = Table::new(&["VM", "TARGET", "PLAN", "LAST BACKUP", "RESTORE-TESTED", "PROBLEM"]);
     let ago = |at_ms| match at_ms {
         0 => Cell::toned("none", Tone::Warning),
         at_ms => format!("{} old", age(now_ms, at_ms)).into(),
@@ -97,7 +94,7 @@ pub fn states_table(states: &[BackupState], colours: bool, now_ms: u64) -> Strin
 }
 
 pub fn targets_table(targets: &[BackupTarget], colours: bool) -> String {
-    let mut table = Table::new(&["NAME", "REPOSITORY", "MODE", "COPY OF THE KEY", "PROBLEM"]);
+    let mut table = Table::new(&["NAME", "REPOSITORY", "MODE", "KEY SAVED", "PROBLEM"]);
     for target in targets {
         table.row(vec![
             target.name.clone().into(),
@@ -113,12 +110,12 @@ pub fn targets_table(targets: &[BackupTarget], colours: bool) -> String {
     or_else(
         &table,
         colours,
-        "there is no backup target; 'plasmavmc backup target add' creates one",
+        "no backup targets; add one with 'plasmavmc backup target add'",
     )
 }
 
 pub fn plans_table(plans: &[BackupPlan], colours: bool) -> String {
-    let mut table = Table::new(&["NAME", "TARGET", "VMS", "EVERY", "AT", "KEEPS", "TESTS EVERY"]);
+    let mut table = Table::new(&["NAME", "TARGET", "VMS", "EVERY", "AT", "RETENTION", "TEST INTERVAL"]);
     let time = |seconds| humantime::format_duration(std::time::Duration::from_secs(seconds)).to_string();
     for plan in plans {
         let labels = plan.labels.iter().map(|(key, value)| format!("{key}={value}"));
@@ -161,7 +158,7 @@ pub fn plans_table(plans: &[BackupPlan], colours: bool) -> String {
     or_else(
         &table,
         colours,
-        "there is no backup plan; 'plasmavmc backup plan set' creates one",
+        "no backup plans; create one with 'plasmavmc backup plan set'",
     )
 }
 
@@ -174,13 +171,13 @@ pub(super) fn coverage_text(backups: BackupCoverage, now_ms: u64) -> String {
     } = backups;
     let old = |at_ms| format!("at most {} old", age(now_ms, at_ms));
     match (backed_up, known_to_boot) {
-        (0, _) => "none: 'plasmavmc backup --help'".to_owned(),
+        (0, _) => "none; see 'plasmavmc backup --help'".to_owned(),
         (_, 0) => format!(
-            "{backed_up} of {vms} VMs with disks, {}; none is known to boot",
+            "{backed_up} of {vms} VMs with disks, {}; none restore-tested",
             old(backups.oldest_at_ms)
         ),
         _ => format!(
-            "{backed_up} of {vms} VMs with disks, {}; {known_to_boot} known to boot, {}",
+            "{backed_up} of {vms} VMs with disks, {}; {known_to_boot} restore-tested, {}",
             old(backups.oldest_at_ms),
             old(backups.oldest_booted_at_ms)
         ),

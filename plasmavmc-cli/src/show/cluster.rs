@@ -14,7 +14,7 @@ pub fn status_text(status: &ClusterStatus, colours: bool) -> String {
     let quorum = if status.has_quorum {
         "yes"
     } else {
-        "NO: nothing can be changed until a majority of the members reach each other"
+        "NO: nothing can be changed until a majority of the members are reachable"
     };
     let leader = if status.leader.is_empty() {
         "none"
@@ -28,9 +28,9 @@ pub fn status_text(status: &ClusterStatus, colours: bool) -> String {
     let counted = |count: u32, all: u32, word: &str| match (status.has_quorum, all) {
         (true, _) => format!("{count} of {all} {word}"),
         (false, 0) => "unknown without a quorum".to_owned(),
-        (false, _) => format!("unknown without a quorum; there were {all}"),
+        (false, _) => format!("unknown without a quorum; last known total: {all}"),
     };
-    detail.line("hosts", counted(status.hosts_alive, status.hosts, "alive"));
+    detail.line("hosts", counted(status.hosts_alive, status.hosts, "online"));
     if status.witnesses > 0 {
         detail.line("witnesses", status.witnesses.to_string());
     }
@@ -40,7 +40,7 @@ pub fn status_text(status: &ClusterStatus, colours: bool) -> String {
         let latency = format!("{:.1} ms", status.commit_latency_ms);
         let of_lease = match status.freeze_after_ms {
             0 => String::new(),
-            lease_ms => format!(", of {} for which a lease lasts", milliseconds(lease_ms)),
+            lease_ms => format!(" (lease duration: {})", milliseconds(lease_ms)),
         };
         detail.line("commit latency", latency + &of_lease);
     }
@@ -50,7 +50,7 @@ pub fn status_text(status: &ClusterStatus, colours: bool) -> String {
         detail.line("backups", super::backup::coverage_text(backups, super::now_ms()));
     }
     detail
-        .line("answered by", &status.answered_by)
+        .line("reported by", &status.answered_by)
         .line("version", &status.version);
     detail.lines("warnings", status.warnings.iter());
     if status.members.is_empty() {
@@ -67,22 +67,22 @@ fn failover_text(status: &ClusterStatus) -> String {
     let answer = match waiting.len() {
         _ if tolerance.verdict() == Verdict::Tolerant => "yes".to_owned(),
         0 if status.has_quorum && status.tolerance.is_none() => "unknown, this server is too old".to_owned(),
-        0 => "no, the others would have no majority".to_owned(),
-        1..=NAMED => format!("no, {} would wait", waiting.join(", ")),
+        0 => "no, quorum would be lost".to_owned(),
+        1..=NAMED => format!("no, not protected: {}", waiting.join(", ")),
         all => format!(
-            "no, {} and {} more would wait",
+            "no, not protected: {} and {} more",
             waiting[..NAMED].join(", "),
             all - NAMED
         ),
     };
-    format!("any one host may die: {answer}")
+    format!("tolerates a host failure: {answer}")
 }
 
 pub fn fates_table(fates: &[VmFate], colours: bool) -> String {
     if fates.is_empty() {
-        return "no VM would notice".to_owned();
+        return "no VMs would be affected".to_owned();
     }
-    let mut table = Table::new(&["VM", "WOULD RUN ON", "WHAT HAPPENS"]);
+    let mut table = Table::new(&["VM", "WOULD RUN ON", "OUTCOME"]);
     for fate in fates {
         let host = match fate.host.as_str() {
             "" => Cell::toned("nowhere", Tone::Bad),
@@ -114,7 +114,7 @@ fn timings_lines(detail: &mut Detail, status: &ClusterStatus) {
 /// The changed timings, old and new.
 pub fn timings_table(answer: &SetTimingsResponse, colours: bool) -> String {
     let (before, after) = (answer.before.unwrap_or_default(), answer.after.unwrap_or_default());
-    let mut table = Table::new(&["TIMING", "WAS", "IS"]);
+    let mut table = Table::new(&["TIMING", "OLD", "NEW"]);
     let rows = [
         ("heartbeat", before.heartbeat_ms, after.heartbeat_ms),
         ("freeze-after", before.freeze_after_ms, after.freeze_after_ms),
@@ -136,16 +136,16 @@ fn protection_lines(detail: &mut Detail, status: &ClusterStatus) {
     const MOST: usize = 10;
     let leases = status.leases.iter().map(|lease| {
         let (vms, host, left) = (lease.leased_vms, &lease.host, milliseconds(lease.left_ms));
-        format!("{vms} on {host}, which has {left} left")
+        format!("{vms} on {host}, lease expires in {left}")
     });
-    detail.lines("leased vms", leases);
+    detail.lines("HA vms", leases);
     let more = |all: usize| (all > MOST).then(|| format!("and {} more", all - MOST));
     let unprotected = status.unprotected.iter().take(MOST);
     let unprotected = unprotected.map(|told| format!("{} on {}: {}", told.vm, told.host, told.reason));
-    detail.lines("not leased", unprotected.chain(more(status.unprotected.len())));
+    detail.lines("without HA", unprotected.chain(more(status.unprotected.len())));
     let losses = status.losses.iter().take(MOST);
-    let losses = losses.map(|loss| format!("after losing {}: {}", loss.host, loss.homeless.join(", ")));
-    detail.lines("would not fit", losses.chain(more(status.losses.len())));
+    let losses = losses.map(|loss| format!("if {} fails: {}", loss.host, loss.homeless.join(", ")));
+    detail.lines("no capacity", losses.chain(more(status.losses.len())));
 }
 
 fn role_text(member: &ClusterMember) -> String {

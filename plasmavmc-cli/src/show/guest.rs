@@ -25,8 +25,8 @@ pub fn health_text(health: &GuestHealth, colours: bool, now_ms: u64) -> String {
     let mut lines = vec![table.written(colours)];
     lines.extend(remedies(&health.parts));
     lines.push(match health.boot_id.as_str() {
-        "" => format!("last answer: {}", answered(health, now_ms)),
-        boot => format!("last answer: {}, boot {}", answered(health, now_ms), printable(boot)),
+        "" => format!("last response: {}", answered(health, now_ms)),
+        boot => format!("last response: {}, boot {}", answered(health, now_ms), printable(boot)),
     });
     lines.join("\n")
 }
@@ -48,7 +48,7 @@ const JUST_NOW_MS: u64 = 4000;
 
 fn answered(health: &GuestHealth, now_ms: u64) -> String {
     match age(now_ms, health.checked_at_ms).as_str() {
-        "" => "never since its server started".to_owned(),
+        "" => "none since the server started".to_owned(),
         ago => format!("{ago} ago"),
     }
 }
@@ -61,11 +61,11 @@ pub fn channel_text(health: &GuestHealth, now_ms: u64) -> String {
         .iter()
         .any(|part| part.name == "agent" && part.state() == State::Ok);
     let agent = match answers {
-        true => "answers",
+        true => "responding",
         false if now_ms.saturating_sub(health.checked_at_ms) < JUST_NOW_MS => {
-            "has just answered, but not the whole check"
+            "responded recently, but did not complete the check"
         }
-        false => "does not answer",
+        false => "not responding",
     };
     let mut detail = Detail::new();
     detail
@@ -73,7 +73,7 @@ pub fn channel_text(health: &GuestHealth, now_ms: u64) -> String {
             "server to QEMU",
             match channel.connected {
                 true => format!("connected to process {}", channel.peer_pid),
-                false => "not connected; QEMU tries again every second".to_owned(),
+                false => "not connected; QEMU retries every second".to_owned(),
             },
         )
         .line(
@@ -84,12 +84,12 @@ pub fn channel_text(health: &GuestHealth, now_ms: u64) -> String {
             },
         )
         .line("agent", agent)
-        .line("last answer", answered(health, now_ms))
+        .line("last response", answered(health, now_ms))
         .line(
             "queue",
             match channel.command.as_str() {
                 "" => "empty".to_owned(),
-                command => format!("{command} is executed, {} more wait", channel.waiting),
+                command => format!("running {command}, {} queued", channel.waiting),
             },
         );
     let channel = health
@@ -104,9 +104,9 @@ pub fn channel_text(health: &GuestHealth, now_ms: u64) -> String {
 pub fn info_text(info: &GuestInfo) -> String {
     let clock = info.clock_offset_ms;
     let clock = match (clock.unsigned_abs(), clock > 0) {
-        (0..=CLOCK_MS, _) => "like its host's".to_owned(),
-        (off, true) => format!("{} ahead of its host's", milliseconds(off)),
-        (off, false) => format!("{} behind its host's", milliseconds(off)),
+        (0..=CLOCK_MS, _) => "in sync with the host".to_owned(),
+        (off, true) => format!("{} ahead of the host", milliseconds(off)),
+        (off, false) => format!("{} behind the host", milliseconds(off)),
     };
     let file_systems = info.file_systems.iter().map(|one| match one.total_bytes {
         0 => format!("{} ({})", one.mountpoint, one.r#type),
@@ -128,7 +128,7 @@ pub fn info_text(info: &GuestInfo) -> String {
         .line("name", info.hostname.as_str())
         .line("system", info.os.as_str())
         .line("kernel", info.kernel.as_str())
-        .line("up for", milliseconds(info.uptime_s.saturating_mul(1000)))
+        .line("uptime", milliseconds(info.uptime_s.saturating_mul(1000)))
         .line("boot", info.boot_id.as_str())
         .line("clock", clock)
         .line("guest agent", info.agent_version.as_str())
@@ -176,14 +176,14 @@ port     ok       -
 agent    broken   it hangs
 package  unknown  nobody can tell
   -> agent: restart it
-last answer: 5s ago, boot 7f3c
+last response: 5s ago, boot 7f3c
 ";
         assert_eq!(health_text(&health, false, 6000), expected.trim_matches('\n'));
         let expected = "
 server to QEMU     connected to process 42
 port in the guest  opened by a program
-agent              does not answer
-last answer        5s ago
+agent              not responding
+last response      5s ago
 queue              empty
   -> agent: restart it
 ";
@@ -211,8 +211,8 @@ queue              empty
         };
         let expected = "
 system        Debian GNU/Linux 12 (bookworm)
-up for        75s
-clock         90s behind its host's
+uptime        75s
+clock         90s behind the host
 file systems  / (ext4), 2048M of 10G used
 network       eth0 10.90.1.10/24
 ";

@@ -10,8 +10,8 @@ use crate::parse::show_size_mb;
 fn state_text(host: &Host) -> (String, Tone) {
     match host.state() {
         host::State::Unspecified => ("unspecified".to_owned(), Tone::Plain),
-        host::State::Alive => ("alive".to_owned(), Tone::Good),
-        host::State::Silent => (format!("silent ({})", milliseconds(host.last_heard_ms)), Tone::Bad),
+        host::State::Alive => ("online".to_owned(), Tone::Good),
+        host::State::Silent => (format!("unreachable ({})", milliseconds(host.last_heard_ms)), Tone::Bad),
         host::State::New => ("new".to_owned(), Tone::Faint),
         host::State::Fenced => ("fenced".to_owned(), Tone::Bad),
         host::State::Witness => ("witness".to_owned(), Tone::Plain),
@@ -64,7 +64,7 @@ pub fn hosts_table(hosts: &[Host], colours: bool) -> String {
 }
 
 pub fn moves_table(moves: &[BalanceMove], colours: bool) -> String {
-    let mut table = Table::new(&["VM", "FROM", "TO", "SENDS", "GAIN"]);
+    let mut table = Table::new(&["VM", "FROM", "TO", "TRANSFERS", "GAIN"]);
     for next in moves {
         let sends = if next.copies_disks { "disks, memory" } else { "memory" };
         let cells = [next.vm.as_str(), &next.from, &next.to, sends, &next.gain];
@@ -99,10 +99,10 @@ pub fn networks_table(networks: &[Network], colours: bool) -> String {
         let others = network
             .bridges
             .iter()
-            .map(|(host, bridge)| format!("{bridge} at {host}"));
+            .map(|(host, bridge)| format!("{bridge} on {host}"));
         let bridge = match network.vlan {
             0 => network.bridge.clone(),
-            vlan => format!("VLAN {vlan} of {}", network.bridge),
+            vlan => format!("VLAN {vlan} on {}", network.bridge),
         };
         let bridges: Vec<String> = std::iter::once(bridge).chain(others).collect();
         let hosts = network.hosts.iter().map(|host| match network.cards.get(host) {
@@ -111,8 +111,8 @@ pub fn networks_table(networks: &[Network], colours: bool) -> String {
         });
         let hosts = match (network.hosts.as_slice(), network.bridge.as_str()) {
             ([], "") => Cell::toned("none", Tone::Warning),
-            ([], _) if network.vlan != 0 => Cell::toned("none has a network card for it", Tone::Warning),
-            ([], _) => Cell::toned("none has the bridge", Tone::Warning),
+            ([], _) if network.vlan != 0 => Cell::toned("none (no network card for the VLAN)", Tone::Warning),
+            ([], _) => Cell::toned("none (bridge not found)", Tone::Warning),
             _ => hosts.collect::<Vec<_>>().join(",").into(),
         };
         let isolated = if network.isolated { ", isolated" } else { "" };
@@ -142,14 +142,14 @@ pub fn host_text(host: &Host) -> String {
         detail.line("addresses", host.addresses.join(", "));
         return detail.written();
     }
-    detail.line("last heard", format!("{} ago", milliseconds(host.last_heard_ms)));
+    detail.line("last seen", format!("{} ago", milliseconds(host.last_heard_ms)));
     detail
         .line("addresses", host.addresses.join(", "))
         .line("epoch", host.epoch.to_string());
     detail.line("vms", host.vms.to_string());
-    detail.line("vcpus", format!("{} of {} used", host.vcpus_used, host.vcpus));
+    detail.line("vcpus", format!("{} of {} allocated", host.vcpus_used, host.vcpus));
     let (used, all) = (show_size_mb(host.memory_used_mb), show_size_mb(host.memory_mb));
-    detail.line("memory", format!("{used} of {all} used"));
+    detail.line("memory", format!("{used} of {all} allocated"));
     detail
         .line("pools", host.pools.join(", "))
         .line("shared pools", host.shared_pools.join(", "))
@@ -161,10 +161,10 @@ pub fn host_text(host: &Host) -> String {
         .line("version", &host.version);
     let leaving = host.leaving.iter().map(|vm: &LeavingVm| match vm.state() {
         leaving_vm::State::Stays => vm.text.clone(),
-        leaving_vm::State::Migrates => format!("VM {} migrates: {}", vm.vm, vm.text),
-        _ => format!("VM {} waits for its turn", vm.vm),
+        leaving_vm::State::Migrates => format!("VM {} is migrating: {}", vm.vm, vm.text),
+        _ => format!("VM {} is queued", vm.vm),
     });
-    detail.lines("still here", leaving);
+    detail.lines("remaining", leaving);
     detail.lines("warnings", host.warnings.iter());
     detail.written()
 }
@@ -221,9 +221,9 @@ nas   h2    no         -     -  -
         let expected = "
 NAME  SUBNET                  BRIDGE            HOSTS
 blue  10.90.1.0/24, isolated  -                 h1
-dmz   -                       br0, vmbr0 at h2  none has the bridge
-iot   -                       VLAN 30 of br0    h1
-lan   -                       br0, vmbr0 at h2  h1,h2 (card eth0)
+dmz   -                       br0, vmbr0 on h2  none (bridge not found)
+iot   -                       VLAN 30 on br0    h1
+lan   -                       br0, vmbr0 on h2  h1,h2 (card eth0)
 ";
         let networks = [private, network("dmz", &[]), vlan, direct];
         let shown = networks_table(&networks, false);

@@ -90,7 +90,7 @@ pub fn operation_text(operation: &Operation, now_ms: u64) -> String {
         .line("kind", &operation.kind)
         .line(about, subject_of(operation));
     let parameters = operation.parameters.iter();
-    detail.lines("asked for", parameters.map(|(name, value)| format!("{name}: {value}")));
+    detail.lines("parameters", parameters.map(|(name, value)| format!("{name}: {value}")));
     detail
         .line("state", state_text(operation.state()).0)
         .line("step", step_text(operation));
@@ -101,7 +101,7 @@ pub fn operation_text(operation: &Operation, now_ms: u64) -> String {
         .line("host", &operation.host)
         .line("requested by", &operation.requested_by);
     detail.line(
-        "begun",
+        "created",
         format!(
             "{} ({} ago)",
             clock_time(operation.created_at_ms),

@@ -181,30 +181,30 @@ fn what_a_server_says_cannot_move_the_cursor() {
 #[test]
 fn one_vm() {
     let expected = "
-name          web
-vmid          101
-id            7d0c0b5e-0000-4000-8000-000000000001
-state         running
-host          h1
-address       10.90.1.10
-wanted        on
-agent         not responding
-qemu          running (pid 4242)
-conditions    tcg: no KVM on h1
-generation    3
-incarnation   1
-created       2023-11-14T21:13:20Z (60m ago)
-vcpus         2
-memory        4G
-cloud-init    user debian, 1 SSH key
-firmware      bios
-disks         name=root path=/srv/web.qcow2 format=qcow2 size_mb=10240 bus=virtio_blk cache=none aio=unspecified discard=unspecified
-nics          name=net0 named=private model=virtio address=10.90.1.10
-display       vnc
-watchdog      none
-agent policy  required
-ha            auto
-priority      200
+name           web
+vmid           101
+id             7d0c0b5e-0000-4000-8000-000000000001
+state          running
+host           h1
+address        10.90.1.10
+desired state  running
+agent          not responding
+qemu           running (pid 4242)
+conditions     tcg: no KVM on h1
+generation     3
+incarnation    1
+created        2023-11-14T21:13:20Z (60m ago)
+vcpus          2
+memory         4G
+cloud-init     user debian, 1 SSH key
+firmware       bios
+disks          name=root path=/srv/web.qcow2 format=qcow2 size_mb=10240 bus=virtio_blk cache=none aio=unspecified discard=unspecified
+nics           name=net0 named=private model=virtio address=10.90.1.10
+display        vnc
+watchdog       none
+agent policy   required
+ha             auto
+priority       200
 ";
     check(&vm_text(&web(), NOW), expected);
 }
@@ -232,13 +232,13 @@ fn hosts_in_a_table() {
         ..Host::default()
     };
     let expected = "
-NAME  STATE          MODE      VMS  VCPUS  MEMORY  ACCELERATOR  ADDRESS
-h1    alive          active      1    2/8  4G/16G  tcg          10.0.0.1:50051
-h2    silent (8.0s)  draining    0    0/0   0M/0M  -            -
+NAME  STATE               MODE      VMS  VCPUS  MEMORY  ACCELERATOR  ADDRESS
+h1    online              active      1    2/8  4G/16G  tcg          10.0.0.1:50051
+h2    unreachable (8.0s)  draining    0    0/0   0M/0M  -            -
 ";
     check(&hosts_table(&[alive.clone(), silent], false), expected);
     assert!(
-        host_text(&alive).contains("memory       4G of 16G used"),
+        host_text(&alive).contains("memory       4G of 16G allocated"),
         "{}",
         host_text(&alive)
     );
@@ -299,20 +299,20 @@ fn a_cluster_of_two() -> ClusterStatus {
 #[test]
 fn the_status_of_a_cluster() {
     let expected = "
-failover        any one host may die: no, the others would have no majority
+failover        tolerates a host failure: no, quorum would be lost
 cluster         c-1
 quorum          yes
 leader          h1 (term 3)
-hosts           1 of 2 alive
+hosts           1 of 2 online
 vms             3 of 4 running
 revision        77
-commit latency  1.2 ms, of 4.0s for which a lease lasts
+commit latency  1.2 ms (lease duration: 4.0s)
 timings         heartbeat 500ms, freeze after 4.0s, failover after 6.0s
 other timings   h2: freeze after 12s, failover after 15s
-leased vms      2 on h1, which has 3.4s left
-not leased      db on h1: no other host can open its disk root
-would not fit   after losing h1: web, mail
-answered by     h1
+HA vms          2 on h1, lease expires in 3.4s
+without HA      db on h1: no other host can open its disk root
+no capacity     if h1 fails: web, mail
+reported by     h1
 version         0.1.0
 warnings        h2 does not answer
 
@@ -340,12 +340,12 @@ fn the_status_begins_with_whether_a_host_may_die() {
         let text = status_text(status, false);
         assert!(text.lines().next().unwrap().ends_with(expected), "{text}");
     };
-    begins(&status, "no, db, web, mail would wait");
+    begins(&status, "no, not protected: db, web, mail");
     status
         .tolerance
         .insert(FailureTolerance::default())
         .set_verdict(Verdict::Tolerant);
-    begins(&status, "any one host may die: yes");
+    begins(&status, "tolerates a host failure: yes");
 }
 
 #[test]
@@ -359,7 +359,10 @@ fn without_a_quorum_nothing_is_counted_as_dead() {
     };
     let shown = status_text(&cut_off, false);
     let has = |name: &str, text: &str| shown.lines().any(|line| line.starts_with(name) && line.ends_with(text));
-    assert!(has("hosts ", "unknown without a quorum; there were 2"), "{shown}");
+    assert!(
+        has("hosts ", "unknown without a quorum; last known total: 2"),
+        "{shown}"
+    );
     assert!(has("vms ", "unknown without a quorum"), "{shown}");
 }
 
@@ -375,7 +378,7 @@ fn changed_timings_are_shown_beside_the_old_ones() {
         after: Some(timings(1000, 2500, 15_000)),
     };
     let expected = "
-TIMING          WAS   IS
+TIMING          OLD   NEW
 heartbeat       1.0s  1.0s
 freeze-after    4.0s  2.5s
 failover-after  6.0s  15s
@@ -407,14 +410,14 @@ ID                                    KIND  NAME       STATE    HOST  AGE  STEP
 ";
     check(&operations_table(&[stop_failed(), pull.clone()], false, NOW), expected);
     let expected = "
-id         22222222-0000-4000-8000-000000000002
-kind       pull
-image      debian-12
-asked for  pool: nas
-state      running
-step       downloads it: 25% of 300M
-host       h1
-begun      2023-11-14T22:13:15Z (5s ago)
+id          22222222-0000-4000-8000-000000000002
+kind        pull
+image       debian-12
+parameters  pool: nas
+state       running
+step        downloads it: 25% of 300M
+host        h1
+created     2023-11-14T22:13:15Z (5s ago)
 ";
     check(&operation_text(&pull, NOW), expected);
 }
@@ -427,15 +430,15 @@ fn the_steps_of_an_operation_have_their_times() {
     };
     let restart = Operation {
         steps: vec![
-            step(NOW - 90_000, "asking the guest's agent"),
-            step(NOW - 77_500, "its process is gone; starting it again"),
+            step(NOW - 90_000, "contacting the guest agent"),
+            step(NOW - 77_500, "QEMU exited; starting the VM again"),
         ],
         ..stop_failed()
     };
     let shown = operation_text(&restart, NOW);
     let expected = "
-steps      0ms  asking the guest's agent
-           12s  its process is gone; starting it again";
+steps      0ms  contacting the guest agent
+           12s  QEMU exited; starting the VM again";
     assert!(shown.ends_with(expected), "{shown}");
 }
 
@@ -487,16 +490,16 @@ database (vmid 7) is unknown (12s ago) on h2: h2 was last heard of 12 s ago
 
 Its host is silent.
 
-Where it could go:
-HOST  FITS  SCORE  WHY NOT
+Placement candidates:
+HOST  FITS  SCORE  REASON
 h1    no        -  needs 1000 MB, 512 free; is draining
 h3    yes      40  -
 
-What was decided:
+Decisions:
    5m ago  place: on h2 (revision 12)
            because h2 had 4096 MB free at revision 11
 
-What was asked of it:
+Operations:
 ID                                    KIND  NAME  STATE   HOST  AGE  STEP
 11111111-0000-4000-8000-000000000001  stop  web   failed  h1    90s  the agent is silent (AGENT_SILENT)
 ";

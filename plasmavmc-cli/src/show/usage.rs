@@ -25,7 +25,7 @@ pub fn usage_lines(telemetry: &Telemetry) -> Vec<String> {
     if telemetry.age_ms >= CURRENT_MS {
         lines.insert(
             0,
-            format!("silent for {}, before that:", milliseconds(telemetry.age_ms)),
+            format!("no report for {}, last known values:", milliseconds(telemetry.age_ms)),
         );
     }
     let mut room = |what: &str, used_kb: u64, size_kb: u64| {
@@ -158,6 +158,6 @@ month       20%     25%           20%         20K      7B
             age_ms: 300_000,
             ..telemetry
         };
-        assert_eq!(usage_lines(&silent)[0], "silent for 5m, before that:");
+        assert_eq!(usage_lines(&silent)[0], "no report for 5m, last known values:");
     }
 }

@@ -121,9 +121,12 @@ pub fn vm_text(vm: &Vm, now_ms: u64) -> String {
         .line("state", state_text(vm))
         .line("reason", &vm.reason)
         .line("host", &vm.host)
-        .lines("data", vm.replication.iter().map(|replication| &replication.summary))
+        .lines(
+            "replicas",
+            vm.replication.iter().map(|replication| &replication.summary),
+        )
         .lines("address", all_addresses(vm));
-    detail.line("wanted", if vm.power_on { "on" } else { "off" });
+    detail.line("desired state", if vm.power_on { "running" } else { "stopped" });
     detail
         .line("agent", vm.agent.replace('_', " "))
         .line("ready", ready_text(vm, now_ms))
@@ -231,12 +234,12 @@ pub fn explain_text(explained: &ExplainVmResponse, colours: bool, now_ms: u64) -
     }
     if !explained.hosts.is_empty() {
         parts.push(format!(
-            "Where it could go:\n{}",
+            "Placement candidates:\n{}",
             verdicts_table(&explained.hosts, colours)
         ));
     }
     if !explained.decisions.is_empty() {
-        let mut lines = vec!["What was decided:".to_owned()];
+        let mut lines = vec!["Decisions:".to_owned()];
         for decision in &explained.decisions {
             let when = age(now_ms, decision.at_ms);
             lines.push(format!(
@@ -254,13 +257,13 @@ pub fn explain_text(explained: &ExplainVmResponse, colours: bool, now_ms: u64) -
     }
     if !explained.operations.is_empty() {
         let table = operations_table(&explained.operations, colours, now_ms);
-        parts.push(format!("What was asked of it:\n{table}"));
+        parts.push(format!("Operations:\n{table}"));
     }
     parts.join("\n\n")
 }
 
 fn verdicts_table(verdicts: &[HostVerdict], colours: bool) -> String {
-    let mut table = Table::new(&["HOST", "FITS", "SCORE", "WHY NOT"]);
+    let mut table = Table::new(&["HOST", "FITS", "SCORE", "REASON"]);
     for verdict in verdicts {
         let fits = if verdict.fits {
             Cell::toned("yes", Tone::Good)

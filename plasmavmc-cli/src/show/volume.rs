@@ -40,10 +40,10 @@ fn name(volume: &PoolVolume) -> &str {
 fn owner(volume: &PoolVolume, now_ms: u64) -> Cell {
     let PoolVolume { vm, disk, .. } = volume;
     match (vm.as_str(), disk.as_str()) {
-        ("", _) => Cell::toned("none that the cluster knows", Tone::Warning),
+        ("", _) => Cell::toned("unknown", Tone::Warning),
         (vm, "") if volume.kept_at_ms > 0 => {
             let ago = age(now_ms, volume.kept_at_ms);
-            Cell::toned(format!("kept of {vm}, deleted {ago} ago"), Tone::Warning)
+            Cell::toned(format!("kept from {vm}, deleted {ago} ago"), Tone::Warning)
         }
         (vm, "") => Cell::toned(format!("removed from {vm}"), Tone::Warning),
         (vm, disk) => format!("{vm} ({disk})").into(),
@@ -77,8 +77,8 @@ mod tests {
 POOL  NAME           HOST   SIZE  USED  VM
 nas   web-root       h1,h2   10G    3M  web (root)
 nas   web-data.7f3c  h1,h2   10G    3M  removed from web
-nas   old-root.7f3c  h1,h2   10G    3M  kept of old, deleted 3d ago
-nas   lost.7f3c      h1,h2   10G    3M  none that the cluster knows
+nas   old-root.7f3c  h1,h2   10G    3M  kept from old, deleted 3d ago
+nas   lost.7f3c      h1,h2   10G    3M  unknown
 ";
         let shown = volumes_table(&volumes, false, 3 * 24 * 3600 * 1000 + 1);
         assert_eq!(shown, expected.trim_matches('\n'));

@@ -53,7 +53,8 @@ pub async fn run(context: &Context, args: UpdateArgs) -> Result<(), Failure> {
     let has_others = has_others || args.board != BoardArgs::default() || args.policy != PolicyArgs::default();
     if changes.is_empty() && !has_others {
         return Err(Failure::Usage(format!(
-            "nothing to change in {}; say what, such as --memory 8G: 'plasmavmc vm update --help' shows everything",
+            "nothing to change in {}; specify an option such as --memory 8G: see 'plasmavmc vm \
+             update --help'",
             args.vm
         )));
     }
@@ -285,11 +286,11 @@ async fn settled(context: &Context, mut vm: Vm, args: &UpdateArgs) -> Result<(),
     let mut line = StepLine::new(&context.screen);
     while !args.no_wait && vm.observed_generation < generation && begun.elapsed() < patience(context, &vm, args) {
         line.say(match vm.state() {
-            State::Failed => format!("{} is started again", vm.name),
-            _ => format!("{} gets what it can have while it runs", vm.name),
+            State::Failed => format!("restarting {}", vm.name),
+            _ => format!("applying live changes to {}", vm.name),
         });
         tokio::time::sleep(LOOK_EVERY).await;
-        vm = current(context, "see what the VM has of it", &vm.id).await?;
+        vm = current(context, "check the progress of the update", &vm.id).await?;
     }
     drop(line);
     notes(&vm).for_each(|note| context.screen.note(note));
@@ -311,14 +312,14 @@ fn removed(vm: &Vm, generation: u64) -> Result<(), Failure> {
     let (why, exit) = match kept {
         Some(condition) => (condition.text.clone(), Exit::Refused),
         None if is_live && vm.observed_generation < generation => {
-            let why = format!("the guest of {name} has not released it yet, which it can do only while it runs");
+            let why = format!("the guest of {name} has not released the device yet, and must be running to do so");
             (why, Exit::TimedOut)
         }
         None => return Ok(()),
     };
     Err(Failure::NotReached {
         vm: name.clone(),
-        what: format!("{why}. 'plasmavmc vm restart {name}' removes it"),
+        what: format!("{why}. 'plasmavmc vm restart {name}' removes the device"),
         exit,
     })
 }
@@ -349,9 +350,7 @@ fn shown(context: &Context, vm: &Vm) -> Result<(), Failure> {
     if context.screen.quiet && context.screen.form == crate::args::Form::Table {
         return Ok(());
     }
-    context.screen.one(vm, || {
-        format!("updated to generation {}: {}", vm.generation, vm_line(vm))
-    })
+    context.screen.one(vm, || format!("updated: {}", vm_line(vm)))
 }
 
 #[cfg(test)]

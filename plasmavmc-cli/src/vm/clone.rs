@@ -31,7 +31,7 @@ pub async fn run(context: &Context, args: CloneArgs) -> Result<(), Failure> {
         .iter()
         .filter(|item| item.action == "create")
     {
-        vms.push(current(context, &format!("look at vm {}", item.subject), &item.vm_id).await?);
+        vms.push(current(context, &format!("get vm {}", item.subject), &item.vm_id).await?);
     }
     let screen = &context.screen;
     let line = |vm: &Vm| if screen.quiet { vm.id.clone() } else { vm_line(vm) };

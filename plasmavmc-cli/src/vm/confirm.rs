@@ -12,7 +12,7 @@ pub fn confirm(question: &str) -> Result<(), Failure> {
     let mut answer = String::new();
     let asked =
         write!(std::io::stderr(), "{question} [y/N] ").and_then(|()| std::io::stdin().lock().read_line(&mut answer));
-    asked.map_err(|error| Failure::io("ask for confirmation; --yes goes without", error))?;
+    asked.map_err(|error| Failure::io("prompt for confirmation (use --yes to skip)", error))?;
     if is_yes(&answer) {
         Ok(())
     } else {

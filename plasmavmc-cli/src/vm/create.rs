@@ -69,10 +69,7 @@ pub async fn run(context: &Context, args: CreateArgs) -> Result<(), Failure> {
 }
 
 async fn defaults(context: &Context) -> Result<VmDefaults, Failure> {
-    let answer = context
-        .client
-        .ask("look up the defaults of a new VM", GetVmDefaultsRequest {})
-        .await;
+    let answer = context.client.ask("get the VM defaults", GetVmDefaultsRequest {}).await;
     let answer = match answer {
         // A server that has not been upgraded yet.
         Err(Failure::Answered { answer, .. }) if answer.code == tonic::Code::Unimplemented => {
@@ -105,7 +102,7 @@ async fn made(
         && let Some(operation) = operation_of(context, &vm).await?
     {
         progress::to_end(context, operation).await?;
-        vm = current(context, &format!("look at vm {}", vm.name), &vm.id).await?;
+        vm = current(context, &format!("get vm {}", vm.name), &vm.id).await?;
     }
     if asked_copies == 0 {
         note_chosen_copies(context, &vm);
@@ -116,8 +113,10 @@ async fn made(
     }
     if no_wait && is_to_run && uuid::Uuid::try_parse(&vm.operation).is_ok() {
         let operation = &vm.operation;
-        let note =
-            format!("operation {operation}: 'plasmavmc op wait' waits for its end, 'plasmavmc op cancel' stops it");
+        let note = format!(
+            "operation {operation}: wait for it with 'plasmavmc op wait', or cancel it with \
+                 'plasmavmc op cancel'"
+        );
         context.screen.note(&note);
     }
     if !is_to_run || no_wait {
@@ -131,7 +130,7 @@ async fn made(
         Some(milestone) => reach(context, &vm.name, milestone).await,
         None => Ok(()),
     };
-    let vm = current(context, &format!("look at vm {}", vm.name), &vm.id).await?;
+    let vm = current(context, &format!("get vm {}", vm.name), &vm.id).await?;
     shown(context, &vm)?;
     reached?;
     exposed::note(context, &vm).await;
@@ -161,8 +160,8 @@ fn note_chosen_copies(context: &Context, vm: &Vm) {
     if vm.spec.as_ref().is_some_and(|spec| spec.copies > 1) {
         let name = &vm.name;
         context.screen.note(&format!(
-            "its disks are kept on two hosts, so that it survives the death of one; 'plasmavmc vm update {name} --copies \
-             1' saves the space and makes writes faster"
+            "the disks are replicated on two hosts, so the VM survives a host failure; 'plasmavmc \
+             vm update {name} --copies 1' saves space and makes writes faster"
         ));
     }
 }
@@ -175,7 +174,8 @@ fn note_first_copy(context: &Context, vm: &Vm) {
     {
         let name = &vm.name;
         context.screen.note(&format!(
-            "its disks are copied to another host now: 'plasmavmc vm get {name}' shows when they are protected"
+            "the disks are syncing to another host: 'plasmavmc vm get {name}' shows when the VM \
+             is protected"
         ));
     }
 }
@@ -210,7 +210,7 @@ pub(super) async fn operation_of(
         let request = GetOperationRequest {
             id: vm.operation.clone(),
         };
-        return context.client.ask("look at the operation", request).await.map(Some);
+        return context.client.ask("get the operation", request).await.map(Some);
     }
     Ok(ops::all(context, &vm.id, true, 1).await?.into_iter().next())
 }
@@ -226,7 +226,7 @@ fn request(args: CreateArgs, defaults: &VmDefaults) -> Result<CreateVmRequest, F
     }
     if request.name.is_empty() {
         return Err(Failure::Usage(
-            "the VM has no name; plasmavmc vm create NAME, or name: in the file".to_owned(),
+            "the VM has no name; use plasmavmc vm create NAME, or set name: in the file".to_owned(),
         ));
     }
     set(&mut request.vcpus, args.vcpus);
@@ -268,9 +268,12 @@ fn request(args: CreateArgs, defaults: &VmDefaults) -> Result<CreateVmRequest, F
     set_policy(&mut request, args.policy);
     let boots = request.direct_boot.is_some() || !request.disks.is_empty() || !request.cdroms.is_empty();
     let missing = match (request.vcpus, request.memory_mb) {
-        (0, _) if boots => "the VM has no CPUs; add --vcpus 1 --memory 512M",
-        (0, _) => "what should the VM run? --image debian-12 for a whole guest, otherwise --vcpus 1 --memory 512M",
-        (_, 0) => "the VM has no memory; --memory 512M",
+        (0, _) if boots => "the VM has no vCPUs; add --vcpus 1 --memory 512M",
+        (0, _) => {
+            "an image or a VM size is required; add --image debian-12 for a ready-to-use guest, \
+             or --vcpus 1 --memory 512M"
+        }
+        (_, 0) => "the VM has no memory; add --memory 512M",
         _ => return Ok(request),
     };
     Err(Failure::Usage(missing.to_owned()))
@@ -489,7 +492,10 @@ mod tests {
 
     #[test]
     fn a_vm_that_has_something_to_run_is_only_asked_for_its_size() {
-        for (flags, says) in [("", "what should the VM run?"), ("--kernel /k", "add --vcpus 1")] {
+        for (flags, says) in [
+            ("", "an image or a VM size is required"),
+            ("--kernel /k", "add --vcpus 1"),
+        ] {
             let incomplete = made(&format!("web {flags}")).unwrap_err();
             assert!(incomplete.contains(says), "{incomplete}");
         }
@@ -628,7 +634,7 @@ mod tests {
     #[test]
     fn what_is_missing_is_named() {
         let table = [
-            ("--vcpus 1 --memory 1G", "no name; plasmavmc vm create NAME"),
+            ("--vcpus 1 --memory 1G", "no name; use plasmavmc vm create NAME"),
             ("web --memory 1G", "--vcpus 1"),
             ("web --vcpus 1", "--memory 512M"),
         ];

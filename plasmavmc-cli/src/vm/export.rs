@@ -30,7 +30,7 @@ pub async fn run(context: &Context, vm: &str, directory: &Path) -> Result<(), Fa
     let directory = created.map_err(|error| Failure::io(format!("create {}", directory.display()), error))?;
     let written = interruptible(
         context,
-        "nothing remains of the export",
+        "the partial export is deleted",
         write(context, &doing, &vm, &directory),
     )
     .await;
@@ -39,11 +39,15 @@ pub async fn run(context: &Context, vm: &str, directory: &Path) -> Result<(), Fa
     if consistency != "off" {
         context
             .screen
-            .note("the VM runs on, so the export lacks what it writes from now on");
+            .note("the VM is running, so the export does not include later writes");
     }
     let (name, shown) = (&vm.name, directory.display());
     context.screen.value(&directory, || {
-        format!("{name} is in {shown}\n  on Proxmox:    sh proxmox.sh VMID STORAGE\n  with libvirt:  virsh define libvirt.xml")
+        format!(
+            "exported {name} to {shown}\n  \
+             on Proxmox:    sh proxmox.sh VMID STORAGE\n  \
+             with libvirt:  virsh define libvirt.xml"
+        )
     })
 }
 
@@ -64,7 +68,7 @@ async fn write(context: &Context, doing: &str, vm: &Vm, directory: &Path) -> Res
     for left in spec.disks.extract_if(.., |disk| !first.sizes.contains_key(&disk.name)) {
         context
             .screen
-            .note(&format!("disk {} is not the VM's own, and is left out", left.name));
+            .note(&format!("skipping disk {}: not owned by the VM", left.name));
     }
     for disk in &spec.disks {
         let file = File::create_new(directory.join(format!("{}.raw", disk.name))).map_err(failed)?;
@@ -72,7 +76,7 @@ async fn write(context: &Context, doing: &str, vm: &Vm, directory: &Path) -> Res
         files.insert(disk.name.clone(), file);
     }
     let mut line = StepLine::new(&context.screen);
-    line.say(format!("reads the disks of {}", vm.name));
+    line.say(format!("reading the disks of {}", vm.name));
     let mut progress = Progress {
         done_bytes: 0,
         total_bytes: first.data_bytes,

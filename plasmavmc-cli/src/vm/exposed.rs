@@ -39,7 +39,7 @@ fn text(spec: &VmSpec, hosts: &[Host]) -> Option<String> {
         ports => format!("ports {} are open", ports.join(", ")),
     };
     let only = match addresses.iter().all(|address| is_loopback(address)) {
-        true => ", which only programs on the hosts themselves reach: the hosts have announced no other address",
+        true => ", reachable only from the hosts themselves: they advertise only loopback addresses",
         false => "",
     };
     Some(format!("{open} at {}{only}", addresses.join(", ")))
@@ -78,8 +78,8 @@ mod tests {
         check(&[80, 443], &lan, Some("ports 80, 443 are open at 10.0.0.1, beta.lan"));
         check(&[80], &[], None);
         let alone = [host("[::1]:50051", State::Alive)];
-        let only = "port 80 is open at [::1], which only programs on the hosts themselves reach: the hosts have \
-                    announced no other address";
+        let only = "port 80 is open at [::1], reachable only from the hosts themselves: they advertise \
+             only loopback addresses";
         check(&[80], &alone, Some(only));
     }
 }

@@ -33,7 +33,7 @@ pub fn read(path: &Path) -> Result<String, Failure> {
     read.map_err(|error| Failure::io(doing(), error))?;
     if text.len() as u64 > MAX_FILE_BYTES {
         return Err(Failure::Usage(format!(
-            "{} has more than 1 MiB, which is too much here",
+            "{} exceeds the size limit of 1 MiB",
             path.display()
         )));
     }
@@ -121,7 +121,7 @@ mod tests {
             ("vcpus: 2\nvcpus: 3\n", "duplicate entry with key \"vcpus\""),
             ("vcpus: [\n", "line"),
             ("{\"vcpus\": }", "line 1 column"),
-            ("web", "is \"web\"; a group of fields is needed"),
+            ("web", "is \"web\"; expected a group of fields"),
             ("vcpu: 2", "vcpu is unknown; did you mean vcpus?"),
         ];
         for (text, says) in table {

@@ -36,7 +36,7 @@ pub async fn choose_keys(context: &Context, cloud_init: &mut CloudInit) -> Resul
         return Ok(());
     }
     let screen = &context.screen;
-    let asked = context.client.ask("ask for the SSH keys", SetSshKeysRequest::default());
+    let asked = context.client.ask("get the SSH keys", SetSshKeysRequest::default());
     let of_cluster = match asked.await {
         Ok(answer) => answer.ssh_keys,
         // Servers of earlier versions have none.
@@ -58,8 +58,8 @@ pub async fn choose_keys(context: &Context, cloud_init: &mut CloudInit) -> Resul
     }
     if own.is_empty() && cloud_init.password_hash.is_empty() && cloud_init.user_data.is_empty() {
         screen.note(
-            "warning: nobody will be able to log in, because there is no SSH key in ~/.ssh. 'ssh-keygen' makes one, \
-             and --ssh-key names one that is elsewhere",
+            "warning: you will not be able to log in: no SSH key found in ~/.ssh. Create one with \
+             'ssh-keygen', or specify one with --ssh-key",
         );
     }
     Ok(())
@@ -126,7 +126,7 @@ fn keys_in(text: &str) -> Result<Vec<String>, String> {
     let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
     let keys: Result<Vec<String>, _> = lines.map(|line| SshKey::new(line).map(String::from)).collect();
     match keys {
-        Ok(keys) if keys.is_empty() => Err("there is no SSH key in it".to_owned()),
+        Ok(keys) if keys.is_empty() => Err("no SSH key found".to_owned()),
         Ok(keys) => Ok(keys),
         Err(invalid) => Err(invalid.to_string()),
     }
@@ -182,9 +182,9 @@ mod tests {
             [KEY.to_owned(), format!("{KEY} too")]
         );
         let table = [
-            (path("id_ed25519"), "is a private key, which must stay with you"),
+            (path("id_ed25519"), "is a private key: specify the public key"),
             (PRIVATE.to_owned(), "--ssh-key: invalid SSH key: is a private key"),
-            (path("empty.pub"), "there is no SSH key in it"),
+            (path("empty.pub"), "no SSH key found"),
             (path("missing.pub"), "cannot read"),
         ];
         for (given, says) in table {

@@ -150,7 +150,7 @@ async fn name_those_off(context: &Context, switch: Switch, failed: &Operation) {
     };
     let mut vms = Vec::new();
     for name in touched {
-        vms.extend(current(context, "look at the vm", name).await);
+        vms.extend(current(context, "get the VM", name).await);
     }
     if let Some(text) = how_to_start(&vms) {
         context.screen.note(&text);
@@ -161,7 +161,7 @@ fn how_to_start(vms: &[Vm]) -> Option<String> {
     let is_off = |vm: &&Vm| !vm.power_on || matches!(vm.state(), State::Stopped | State::Failed);
     let off: Vec<&str> = vms.iter().filter(is_off).map(|vm| vm.name.as_str()).collect();
     let names = off.join(" ");
-    (!off.is_empty()).then(|| format!("switched off and not started again: {names}; plasmavmc vm start {names}"))
+    (!off.is_empty()).then(|| format!("stopped and not restarted: {names}; plasmavmc vm start {names}"))
 }
 
 #[cfg(test)]

@@ -123,16 +123,18 @@ mod tests {
             ..VmSpec::default()
         };
         let disk = "--disk pool=default,volume=old-root,kept-from=00000001-0000-4000-8000-000000000001,size=10240M";
-        let step = format!("to give them to a new VM: {disk} --host h1; its files stay where they are: /srv/x");
+        let step = format!("to give them to a new VM: {disk} --host h1; its files were not deleted: /srv/x");
         let command = "plasmavmc vm create old --vcpus 2 --memory 2G --uefi --tpm --kernel '/srv/vmlinuz' --cmdline \
                        'console=ttyS0' --agent none --nic network=private --nic user,model=e1000 --expose 8080:80 --allow 22,80 --user debian --ssh-key ";
         let key = r"'ssh-ed25519 AAAA it'\''s me'";
         let expected = format!(
-            "to give them to a new VM:\n{command}{key} {disk} --host h1\nits files stay where they are: /srv/x"
+            "to give them to a new VM:\n\
+             {command}{key} {disk} --host h1\n\
+             its files were not deleted: /srv/x"
         );
         assert_eq!(with_command(&step, &deleted), expected);
         let words = format!("{command}KEY {disk} --host h1");
         Cli::try_parse_from(words.replace('\'', "").split_whitespace()).unwrap();
-        assert_eq!(with_command("nothing is left of it", &deleted), "nothing is left of it");
+        assert_eq!(with_command("deleted", &deleted), "deleted");
     }
 }

@@ -18,7 +18,7 @@ pub async fn current(context: &Context, doing: &str, vm: &str) -> Result<Vm, Fai
 }
 
 pub async fn get(context: &Context, args: GetArgs) -> Result<(), Failure> {
-    let doing = format!("look at vm {}", args.vm);
+    let doing = format!("get vm {}", args.vm);
     let vm = context
         .client
         .ask(
@@ -50,9 +50,9 @@ pub async fn list(context: &Context, args: ListArgs) -> Result<(), Failure> {
     let screen = &context.screen;
     if vms.is_empty() {
         screen.note(if is_filtered {
-            "no VM is like this"
+            "no VMs match the filter"
         } else {
-            "no VMs; plasmavmc vm create web --image debian-12 makes one"
+            "no VMs; create one with: plasmavmc vm create web --image debian-12"
         });
     }
     if screen.quiet && screen.form == crate::args::Form::Table {
@@ -92,7 +92,7 @@ pub async fn explain(context: &Context, args: ExplainArgs) -> Result<(), Failure
 }
 
 pub async fn usage(context: &Context, args: UsageArgs) -> Result<(), Failure> {
-    let doing = format!("look at the guest of vm {}", args.vm);
+    let doing = format!("get the resource usage of vm {}", args.vm);
     let telemetry = context
         .client
         .ask(

@@ -31,14 +31,14 @@ enum Seen {
 /// Waits until the VM has reached the milestone, and says what it has reached.
 pub async fn reach(context: &Context, vm: &str, wanted: Milestone) -> Result<(), Failure> {
     let limit = context.timeout.unwrap_or(BOOTS_WITHIN);
-    let mut last = "no server has answered".to_owned();
+    let mut last = "no server responded".to_owned();
     let reached = {
         let mut line = StepLine::new(&context.screen);
         tokio::select! {
             followed = timeout(limit, follow(context, vm, wanted, &mut line, &mut last)) => followed.ok(),
             // The agent may not be installed yet.
             () = accepts(&context.client, vm, SSH_PORT), if wanted == Milestone::Ip => {
-                Some(Ok("the guest answers at its SSH port".to_owned()))
+                Some(Ok("the guest is responding on its SSH port".to_owned()))
             }
             _ = tokio::signal::ctrl_c() => Some(Err(Failure::Interrupted { operation: None })),
         }
@@ -47,7 +47,7 @@ pub async fn reach(context: &Context, vm: &str, wanted: Milestone) -> Result<(),
         let limit = humantime::format_duration(limit);
         Err(Failure::NotReached {
             vm: vm.to_owned(),
-            what: format!("{last}, after a wait of {limit}"),
+            what: format!("{last}; timed out after {limit}"),
             exit: Exit::TimedOut,
         })
     });
@@ -58,7 +58,7 @@ pub async fn reach(context: &Context, vm: &str, wanted: Milestone) -> Result<(),
 /// Waits until the cluster shows nothing any more that the guest said before a reboot, which takes a moment.
 pub async fn forget_last_boot(context: &Context, vm: &str) {
     let forgotten = async {
-        while let Ok(found) = current(context, "look at the vm", vm).await
+        while let Ok(found) = current(context, "get the VM", vm).await
             && found.agent == "responding"
             && !answers_now(context, vm).await
         {
@@ -71,7 +71,7 @@ pub async fn forget_last_boot(context: &Context, vm: &str) {
 
 async fn answers_now(context: &Context, vm: &str) -> bool {
     let request = CheckGuestRequest { id: vm.to_owned() };
-    let health = context.client.ask_patiently("ask the guest agent", request).await;
+    let health = context.client.ask_patiently("query the guest agent", request).await;
     let is_answer = |part: &GuestPart| part.name == "agent" && part.state() == guest_part::State::Ok;
     health.is_ok_and(|health| health.parts.iter().any(is_answer))
 }
@@ -84,7 +84,7 @@ async fn follow(
     last: &mut String,
 ) -> Result<String, Failure> {
     loop {
-        match current(context, "look at the vm", vm).await {
+        match current(context, "get the VM", vm).await {
             Ok(found) => match seen(&found, wanted) {
                 Seen::Reached(what) => return Ok(what),
                 Seen::NotYet(what) => {
@@ -112,9 +112,11 @@ fn seen(vm: &Vm, wanted: Milestone) -> Seen {
     }
     let name = &vm.name;
     match wanted {
-        Milestone::Running => Seen::Reached(format!("{name} runs")),
+        Milestone::Running => Seen::Reached(format!("{name} is running")),
         Milestone::Ip => address_of(vm),
-        Milestone::Agent if vm.agent == "responding" => Seen::Reached(format!("the guest agent of {name} answers")),
+        Milestone::Agent if vm.agent == "responding" => {
+            Seen::Reached(format!("the guest agent of {name} is responding"))
+        }
         Milestone::Agent => without_agent(vm),
         Milestone::CloudInit => cloud_init_of(vm),
     }
@@ -127,11 +129,11 @@ fn address_of(vm: &Vm) -> Seen {
     }
     let mut nics = vm.spec.iter().flat_map(|spec| &spec.nics);
     if nics.all(|nic| matches!(nic.network, Some(nic::Network::User(_)))) {
-        let what = format!("{name} has no network card that others can reach");
+        let what = format!("{name} has no externally reachable network card");
         return Seen::Never(Exit::Refused, what);
     }
     match addresses(vm).next() {
-        Some(address) => Seen::NotYet(format!("{name} runs, but does not answer at {address} yet")),
+        Some(address) => Seen::NotYet(format!("{name} is running, but is not responding at {address} yet")),
         // Its router gives it an address that only the guest knows.
         None => without_agent(vm),
     }
@@ -149,9 +151,9 @@ fn cloud_init_of(vm: &Vm) -> Seen {
                 format!("cloud-init has finished in {name}, with errors: {errors}"),
             )
         }
-        None if !is_set_up => Seen::Never(Exit::Refused, format!("{name} has no settings for cloud-init")),
+        None if !is_set_up => Seen::Never(Exit::Refused, format!("{name} has no cloud-init configuration")),
         None if vm.agent == "responding" => Seen::NotYet(format!(
-            "the guest agent of {name} answers, but cloud-init has not finished yet"
+            "the guest agent of {name} is responding, but cloud-init has not finished yet"
         )),
         None => without_agent(vm),
     }
@@ -163,10 +165,13 @@ fn without_agent(vm: &Vm) -> Seen {
     let policy = vm.spec.as_ref().map(|spec| spec.agent());
     match policy {
         Some(AgentPolicy::None) => {
-            let what = format!("{name} runs, but only a guest agent could tell more, and it has none (--agent none)");
+            let what = format!(
+                "{name} is running, but this check requires a guest agent, and the VM has none \
+                 (--agent none)"
+            );
             Seen::Never(Exit::Refused, what)
         }
-        _ => Seen::NotYet(format!("{name} runs, but its guest agent does not answer yet")),
+        _ => Seen::NotYet(format!("{name} is running, but its guest agent is not responding yet")),
     }
 }
 
@@ -231,14 +236,14 @@ mod tests {
             "is starting",
         );
         check(&with(|vm| vm.set_state(State::Stopped)), Running, "never", "is stopped");
-        check(&private(), Running, "reached", "web runs");
+        check(&private(), Running, "reached", "web is running");
         check(&private(), Ip, "not yet", "at 10.90.1.10");
         check(&lan, Ip, "not yet", "its guest agent");
-        check(&user, Ip, "never", "no network card");
+        check(&user, Ip, "never", "no externally reachable network card");
         let addressed = with(|vm| vm.guest_addresses = vec!["192.168.1.20".to_owned()]);
         check(&addressed, Ip, "reached", "192.168.1.20");
-        check(&private(), Agent, "not yet", "does not answer");
-        check(&answers, Agent, "reached", "answers");
+        check(&private(), Agent, "not yet", "is not responding");
+        check(&answers, Agent, "reached", "is responding");
         let without = |vm: &mut Vm| vm.spec.as_mut().unwrap().set_agent(AgentPolicy::None);
         let mut silent = private();
         without(&mut silent);
@@ -257,6 +262,6 @@ mod tests {
             "errors: no disk",
         );
         let plain = with(|vm| vm.spec.as_mut().unwrap().cloud_init = None);
-        check(&plain, CloudInit, "never", "no settings for cloud-init");
+        check(&plain, CloudInit, "never", "no cloud-init configuration");
     }
 }

@@ -99,7 +99,7 @@ pub async fn delete(context: &Context, args: DeleteArgs) -> Result<(), Failure> 
     let mut id = args.vm.clone();
     let mut kept = None;
     if needs_yes || args.keep_disks {
-        let vm = current(context, &format!("look at vm {id}"), &id).await?;
+        let vm = current(context, &format!("get vm {id}"), &id).await?;
         if needs_yes {
             confirm_deletion(&vm, &args)?;
         }
@@ -131,7 +131,7 @@ fn confirm_deletion(vm: &Vm, args: &DeleteArgs) -> Result<(), Failure> {
     };
     let disks = if args.keep_disks { "" } else { " and its disks" };
     confirm(&format!(
-        "Delete vm {}{disks} (vmid {}, {state}{plug}) for good?",
+        "Permanently delete vm {}{disks} (vmid {}, {state}{plug})?",
         vm.name, vm.vmid
     ))
 }
@@ -198,7 +198,9 @@ pub async fn see_through(
 
 pub fn with_advice(failure: Failure) -> Failure {
     match failure.reason().as_deref() {
-        Some("AGENT_SILENT") => failure.reworded(|text| format!("{text}. If the guest is still booting, wait")),
+        Some("AGENT_SILENT") => {
+            failure.reworded(|text| format!("{text}. If the guest is still booting, wait and try again"))
+        }
         _ => failure,
     }
 }

@@ -56,7 +56,7 @@ async fn tell(context: &Context, args: &ProxyArgs) {
     if let Some(limit) = patience(context, &args.vm).await {
         let limit = humantime::format_duration(limit);
         context.screen.note(&format!(
-            "{} does not answer at port {} yet; waiting for up to {limit}",
+            "{} is not responding on port {} yet; waiting for up to {limit}",
             args.vm, args.port
         ));
     }
@@ -78,7 +78,8 @@ async fn keep_trying(context: &Context, args: &ProxyArgs) -> Result<Connection, 
             let limit = humantime::format_duration(limit);
             return Err(failure.reworded(|_| {
                 format!(
-                    "it has not answered for {limit}, but may still be booting: 'plasmavmc vm console {}' shows it",
+                    "the guest has not responded for {limit}, but may still be booting: \
+                     'plasmavmc vm console {}' shows its progress",
                     args.vm
                 )
             }));
@@ -103,7 +104,7 @@ pub async fn open(client: &Client, vm: &str, target: Target) -> Result<Connectio
             data: Vec::new(),
         };
         let sent = to_guest.try_send(first);
-        sent.map_err(|_| Status::internal("the queue of the connection is closed"))?;
+        sent.map_err(|_| Status::internal("the connection queue is closed"))?;
         let mut client = VmServiceClient::new(channel);
         let from_guest = client.connect(ReceiverStream::new(input)).await?.into_inner();
         Ok(Connection { to_guest, from_guest })
@@ -119,7 +120,7 @@ pub async fn open(client: &Client, vm: &str, target: Target) -> Result<Connectio
 
 /// How long to wait for the services of the guest. `None` if it has booted, or is not on.
 async fn patience(context: &Context, vm: &str) -> Option<Duration> {
-    let vm = current(context, "look at the vm", vm).await.ok()?;
+    let vm = current(context, "get the VM", vm).await.ok()?;
     let is_on = matches!(vm.state(), State::Pending | State::Starting | State::Running);
     let may_be_booting = is_on && vm.agent != "responding" && addresses(&vm).next().is_some();
     may_be_booting.then(|| context.timeout.unwrap_or(BOOTS_WITHIN))

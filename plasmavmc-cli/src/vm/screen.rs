@@ -22,15 +22,16 @@ const MAX_VIEWERS: usize = 8;
 pub async fn run(context: &Context, args: ScreenArgs) -> Result<(), Failure> {
     // If the VM is off or has no screen, this says so before anybody connects.
     drop(open(&context.client, &args.vm, Target::Screen(true)).await?);
-    let not_listening = |error| Failure::io("listen at a port of this machine", error);
+    let not_listening = |error| Failure::io("listen on a local port", error);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port.unwrap_or(0))).await;
     let listener = listener.map_err(not_listening)?;
     let address = listener.local_addr().map_err(not_listening)?;
     let url = format!("vnc://{address}");
     context.screen.value(&url, || url.clone())?;
-    context
-        .screen
-        .note("remote-viewer, vncviewer and other VNC programs show it; Ctrl-C ends the connection");
+    context.screen.note(
+        "open this address with a VNC client such as remote-viewer or vncviewer; press Ctrl-C \
+             to disconnect",
+    );
     tokio::select! {
         served = serve(context, &args.vm, listener) => served,
         () = closed(start_viewer(address)) => Ok(()),

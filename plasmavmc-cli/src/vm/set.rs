@@ -22,7 +22,7 @@ pub fn set_all(spec: &VmSpec, changes: &[String]) -> Result<Changed, FieldError>
     for change in changes {
         let (path, value) = change
             .split_once('=')
-            .ok_or_else(|| FieldError::new(change, "has no value; write --set FIELD=VALUE"))?;
+            .ok_or_else(|| FieldError::new(change, "has no value; expected --set FIELD=VALUE"))?;
         let steps = steps(path)?;
         let value = read_value(value, path)?;
         put(&mut tree, &steps, value, path)?;
@@ -49,7 +49,12 @@ enum Step {
 
 /// Splits a path such as `disks[0].size_mb` into steps.
 fn steps(path: &str) -> Result<Vec<Step>, FieldError> {
-    let wrong = || FieldError::new(path, "is no field; write vcpus, affinity.hosts or disks[0].size_mb");
+    let wrong = || {
+        FieldError::new(
+            path,
+            "is not a valid field path; examples: vcpus, affinity.hosts, disks[0].size_mb",
+        )
+    };
     let mut steps = Vec::new();
     for part in path.split('.') {
         let (name, entries) = part.split_at(part.find('[').unwrap_or(part.len()));
@@ -92,14 +97,14 @@ fn put(tree: &mut Node, steps: &[Step], value: Node, path: &str) -> Result<(), F
             let index = entry.parse().ok().or_else(|| items.iter().position(is_meant));
             let item = index.and_then(|index: usize| items.get_mut(index));
             let item =
-                item.ok_or_else(|| FieldError::new(path, format!("is not there; the list has {count} entries")))?;
+                item.ok_or_else(|| FieldError::new(path, format!("does not exist; the list has {count} entries")))?;
             put(item, rest, value, path)
         }
         (Step::Field(name), _) => Err(FieldError::new(
             path,
-            format!("is not there; nothing lies under {name}"),
+            format!("does not exist; {name} is not inside a group of fields"),
         )),
-        (Step::Entry(_), _) => Err(FieldError::new(path, "is not there; it is no list")),
+        (Step::Entry(_), _) => Err(FieldError::new(path, "does not exist; the field is not a list")),
     }
 }
 
@@ -172,17 +177,26 @@ mod tests {
     #[test]
     fn what_cannot_be_changed_is_told_why() {
         let table = [
-            ("vcpus", "vcpus has no value; write --set FIELD=VALUE"),
-            ("=4", "is no field; write vcpus"),
-            ("a b=4", "a b is no field"),
-            ("disks[].name=a", "disks[].name is no field"),
-            ("disks[x].name=a", "disks[x].name is not there; the list has 1 entries"),
-            ("disks[0=a", "disks[0 is no field"),
-            ("disks[1].name=a", "disks[1].name is not there; the list has 1 entries"),
-            ("vcpus.count=4", "vcpus.count is not there; nothing lies under count"),
-            ("vcpus[0]=4", "vcpus[0] is not there; it is no list"),
+            ("vcpus", "vcpus has no value; expected --set FIELD=VALUE"),
+            ("=4", "is not a valid field path; examples: vcpus"),
+            ("a b=4", "a b is not a valid field path"),
+            ("disks[].name=a", "disks[].name is not a valid field path"),
+            (
+                "disks[x].name=a",
+                "disks[x].name does not exist; the list has 1 entries",
+            ),
+            ("disks[0=a", "disks[0 is not a valid field path"),
+            (
+                "disks[1].name=a",
+                "disks[1].name does not exist; the list has 1 entries",
+            ),
+            (
+                "vcpus.count=4",
+                "vcpus.count does not exist; count is not inside a group of fields",
+            ),
+            ("vcpus[0]=4", "vcpus[0] does not exist; the field is not a list"),
             ("vcpu=4", "vcpu is unknown; did you mean vcpus?"),
-            ("vcpus=many", "vcpus is \"many\"; a number"),
+            ("vcpus=many", "vcpus is \"many\"; expected a non-negative integer"),
             ("disks[0].size_mb=2", ""),
             ("nics=[{nam: a}]", "nics[0].nam is unknown; did you mean name?"),
         ];

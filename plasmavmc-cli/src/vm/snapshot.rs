@@ -41,9 +41,9 @@ pub async fn before(context: &Context, vm: &str, command: &str) -> Result<(), Fa
         Err(Failure::Answered { answer, .. }) if answer.reason == "NO_DISKS" => return Ok(()),
         begun => progress::to_end_silently(context, begun?).await?,
     };
-    context
-        .screen
-        .note(&format!("{vm}: to go back, plasmavmc vm snapshot revert {vm} {name}"));
+    context.screen.note(&format!(
+        "{vm}: to roll back, run plasmavmc vm snapshot revert {vm} {name}"
+    ));
     Ok(())
 }
 
@@ -60,8 +60,9 @@ pub async fn all(context: &Context, vm: &str) -> Result<Vec<Snapshot>, Failure> 
 pub fn warn_of_undo(context: &Context, vm: &str, snapshots: &[Snapshot]) {
     if let Some(undo) = snapshots.iter().find(|snapshot| snapshot.name == UNDO) {
         context.screen.note(&format!(
-            "This deletes for good the disks that {vm} had before the restore or revert {} ago. To keep those instead of \
-             the current ones, first run: plasmavmc vm snapshot revert {vm} {UNDO}",
+            "This permanently deletes the disks that {vm} had before the restore or revert {} \
+             ago. To keep those instead of the current ones, first run: plasmavmc vm snapshot \
+             revert {vm} {UNDO}",
             age(now_ms(), undo.created_at_ms)
         ));
     }
@@ -74,7 +75,7 @@ pub async fn run(context: &Context, command: SnapshotCommand) -> Result<(), Fail
             let name = name.unwrap_or_else(|| name_of_now("s"));
             let operation = begin(context, &vm, &name, description).await?;
             progress::finish(context, operation, WAITS, |ended| {
-                format!("{vm} has snapshot {name}: {}", ended.step)
+                format!("created snapshot {name} of {vm}: {}", ended.step)
             })
             .await
         }
@@ -101,7 +102,7 @@ pub async fn run(context: &Context, command: SnapshotCommand) -> Result<(), Fail
             };
             let operation = context.client.ask(&format!("revert vm {vm}"), request).await?;
             progress::finish(context, operation, WAITS, |ended| {
-                format!("{vm} is back at snapshot {name}: {}", ended.step)
+                format!("reverted {vm} to snapshot {name}: {}", ended.step)
             })
             .await
         }
@@ -118,7 +119,7 @@ pub async fn run(context: &Context, command: SnapshotCommand) -> Result<(), Fail
                 "" => "its space is freed in the background",
                 warning => warning,
             };
-            screen.note(&format!("snapshot {name} of {vm} is deleted; {space}"));
+            screen.note(&format!("deleted snapshot {name} of {vm}; {space}"));
             Ok(())
         }
     }

@@ -14,7 +14,7 @@ use crate::home;
 use crate::show::addresses;
 
 pub async fn run(context: &Context, args: SshArgs) -> Result<(), Failure> {
-    let vm = current(context, &format!("look at vm {}", args.vm), &args.vm).await?;
+    let vm = current(context, &format!("get vm {}", args.vm), &args.vm).await?;
     let user = args
         .user
         .or_else(|| Some(vm.spec.as_ref()?.cloud_init.as_ref()?.user.clone()))
@@ -27,10 +27,10 @@ pub async fn run(context: &Context, args: SshArgs) -> Result<(), Failure> {
         .find(is_hostile)
     {
         return Err(Failure::Usage(format!(
-            "ssh is not run with {word:?}, which is no valid name or address"
+            "cannot run ssh: {word:?} is not a valid name or address"
         )));
     }
-    let program = std::env::current_exe().map_err(|error| Failure::io("find this program", error))?;
+    let program = std::env::current_exe().map_err(|error| Failure::io("locate the plasmavmc executable", error))?;
     let servers: Vec<&str> = context.client.servers().iter().map(|server| server.address()).collect();
     // ssh replaces what follows a percent sign.
     let word = |text: &str| quoted(text).replace('%', "%%");
@@ -61,7 +61,7 @@ pub async fn run(context: &Context, args: SshArgs) -> Result<(), Failure> {
         ssh.arg("-l").arg(user);
     }
     let error = ssh.arg(vm.name).args(args.ssh_args).exec();
-    let doing = "run ssh; it is in the package openssh-client, or openssh-clients on Fedora and its relatives";
+    let doing = "run ssh (package openssh-client, or openssh-clients on Fedora and RHEL)";
     Err(Failure::io(doing, error))
 }
 
@@ -85,7 +85,7 @@ pub fn quoted_if_needed(word: &str) -> String {
 /// A file of our own for the host keys of guests. Its directory is created.
 fn known_hosts() -> Result<PathBuf, Failure> {
     let state = home::directory("XDG_STATE_HOME", ".local/state");
-    let missing = || Failure::Usage("HOME is not set, so the host keys of guests have no place; set it".to_owned());
+    let missing = || Failure::Usage("cannot store the SSH host keys of guests: HOME is not set".to_owned());
     let directory = state.ok_or_else(missing)?.join("plasmavmc");
     let made = std::fs::create_dir_all(&directory);
     made.map_err(|error| Failure::io(format!("create {}", directory.display()), error))?;

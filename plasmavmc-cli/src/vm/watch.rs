@@ -30,14 +30,14 @@ pub async fn run(context: &Context, args: WatchArgs) -> Result<(), Failure> {
             // The watched VM was deleted.
             End::Ended if !vm.is_empty() => return Ok(()),
             End::Ended => {
-                let why = "the server has ended it".to_owned();
+                let why = "the server closed the stream".to_owned();
                 return Err(Failure::BrokeOff {
                     doing: "watching VMs".to_owned(),
                     why,
                 });
             }
             End::Compacted => {
-                context.screen.note("changes were missed; everything that is there:");
+                context.screen.note("some changes were missed; current state:");
                 from = 0;
             }
         }
@@ -79,7 +79,7 @@ fn show(context: &Context, response: WatchVmsResponse, names: &mut Names) -> Res
                 let name = names.forget(&id);
                 context.screen.streamed(
                     || node("removed", id.as_str().into()),
-                    || format!("{time}  {name} is gone"),
+                    || format!("{time}  {name} was deleted"),
                 )?;
             }
         }

@@ -187,6 +187,6 @@ async fn ssh_is_not_run_with_a_name_that_is_an_option_or_a_command() {
             .expect("it ends")
             .unwrap();
         let errors = String::from_utf8_lossy(&output.stderr);
-        assert!(errors.contains("no valid name or address"), "{errors}");
+        assert!(errors.contains("not a valid name or address"), "{errors}");
     }
 }

@@ -72,11 +72,14 @@ fn leftovers(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
         let replaced = snapshots::of(view, vm).replaced.filter(|_| !record.is_deleted());
         let text =
             if is_expired(view, record, earlier_ms) && test.is_none_or(|job| job.value.updated_at_ms < earlier_ms) {
-                format!("temporary VM {name} has expired, and its host has not deleted it: delete the VM with force")
+                format!(
+                    "temporary VM {name} has expired, and its host has not deleted it: \
+                     force-delete the VM"
+                )
             } else if replaced.is_some_and(|replaced| replaced.is_expired(earlier_ms)) {
                 format!(
-                    "the replaced disks of VM {name} have expired, and its host has not deleted them: delete its \
-                 snapshot undo"
+                    "the replaced disks of VM {name} have expired, and its host has not deleted \
+                     them: delete the snapshot named undo"
                 )
             } else {
                 return None;
@@ -289,8 +292,8 @@ pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
     for (name, target) in &view.backup_targets {
         if !target.value.is_key_confirmed {
             let text = format!(
-                "without its key, nobody can read backup target {name} once this cluster is lost. Keep a copy elsewhere, \
-                 and then confirm the key of the backup target"
+                "backup target {name} is unreadable without its key if this cluster is lost. \
+                 Store the key outside the cluster, then confirm the key of the backup target"
             );
             add(format!("key {name}"), LONG_MS, text);
         }
@@ -332,13 +335,13 @@ pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
                 (None, Some(why)) => add(
                     subject,
                     LONG_MS,
-                    format!("the backup of VM {name} to {target} fails: {why}"),
+                    format!("the backup of VM {name} to {target} is failing: {why}"),
                 ),
                 (None, None) => {}
             }
             if let Some(failure) = state.test_failure {
                 let text = format!(
-                    "the backup of VM {name} in {target} has failed its test: {}",
+                    "the backup of VM {name} in {target} failed its restore test: {}",
                     failure.text
                 );
                 add(format!("test {vm} {target}"), LONG_MS, text);
@@ -354,7 +357,7 @@ fn unmatched(view: &ClusterView, plan: &BackupPlan) -> Option<String> {
         .iter()
         .find(|name| !view.names.contains_key(*name))
     {
-        return Some(format!("names VM {missing}, which does not exist"));
+        return Some(format!("refers to VM {missing}, which does not exist"));
     }
     let is_covered = |record: &VmRecord| is_worth_saving(record) && plan.covers(record.id(), record.spec());
     let selects = !plan.vms.is_empty() || !plan.labels.is_empty();
@@ -375,7 +378,7 @@ fn overdue(
         let minutes = now_ms.saturating_sub(last_ms) / 60_000;
         return is_late(last_ms).then(|| {
             format!(
-                "Plan {name} made the last one {} h {} min ago",
+                "The last backup of plan {name} was {} h {} min ago",
                 minutes / 60,
                 minutes % 60
             )
@@ -398,7 +401,7 @@ fn overdue(
     };
     let is_queued = state.failure.is_none() && view.operations.values().any(|job| is_backing_up(&job.value));
     let since_ms = record.created_at_ms().max(plan.created_at_ms.unwrap_or(0));
-    (has_data && !is_queued && is_late(since_ms)).then(|| format!("Plan {name} has made none yet"))
+    (has_data && !is_queued && is_late(since_ms)).then(|| format!("Plan {name} has not created a backup yet"))
 }
 
 /// What is known to keep a VM from being backed up.
@@ -494,8 +497,8 @@ fn note_target_failure(target: &mut BackupTarget, work: RepositoryWork, is_damag
             format!("{DAMAGED}: {text}")
         }
         _ if target.problem.starts_with(DAMAGED) => return,
-        RepositoryWork::Prune => format!("its pruning has failed: {text}"),
-        RepositoryWork::WeeklyCheck | RepositoryWork::Check { .. } => format!("its check has failed: {text}"),
+        RepositoryWork::Prune => format!("its pruning failed: {text}"),
+        RepositoryWork::WeeklyCheck | RepositoryWork::Check { .. } => format!("its check failed: {text}"),
     };
 }
 

@@ -133,7 +133,7 @@ fn people_are_told_of_an_unconfirmed_key_and_of_failures() {
     });
     let told: Vec<String> = told(&cluster, 1);
     assert_eq!(told.len(), 2, "{told:?}");
-    assert_eq!(told[0], "the backup of VM vm2 to nas fails: no space");
+    assert_eq!(told[0], "the backup of VM vm2 to nas is failing: no space");
     assert!(told[1].contains("confirm the key"), "{told:?}");
 }
 
@@ -202,7 +202,8 @@ fn a_backup_is_overdue_by_its_age_alone() {
         told.into_iter().find(|text| text.contains("overdue"))
     };
     assert_eq!(overdue(30), None);
-    let expected = "the backup of VM vm1 to nas is overdue. Plan nightly made the last one 31 h 0 min ago";
+    let expected = "the backup of VM vm1 to nas is overdue. The last backup of plan nightly was 31 h 0 min \
+         ago";
     assert_eq!(overdue(31).as_deref(), Some(expected));
 }
 
@@ -224,7 +225,7 @@ fn a_renamed_vm_stays_in_its_plan_and_a_missing_one_is_reported() {
     let told = told(&cluster, TODAY_MS);
     assert!(
         told.iter()
-            .any(|text| text.contains("names VM gone, which does not exist")),
+            .any(|text| text.contains("refers to VM gone, which does not exist")),
         "{told:?}"
     );
 }

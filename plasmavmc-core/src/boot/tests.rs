@@ -49,7 +49,7 @@ fn ready_means_that_the_agent_answered() {
     let cluster = needing(DependencyReached::Ready).with_vm(2);
     check(
         running(cluster.clone(), AgentHealth::NotResponding),
-        Some("the agent of VM vm2"),
+        Some("the guest agent of VM vm2"),
     );
     check(running(cluster, AgentHealth::Responding), None);
     let silent = |fields: &mut VmSpecFields| fields.agent = AgentPolicy::None;
@@ -76,12 +76,15 @@ fn a_vm_that_says_when_it_is_ready_is_so_only_then() {
             let spec = record.spec().edit(|fields| fields.start_delay_s = 3).unwrap();
             record.with_spec(spec).unwrap()
         });
-        check(delayed, Some("3.0 s to pass since VM vm2 is there"));
+        check(delayed, Some("the start delay of 3.0 s after VM vm2"));
     };
     let script = ReadyWhen::Script("pg_isready -q".to_owned());
-    check(script, "waits for the script of VM vm2, which has not succeeded yet");
+    check(
+        script,
+        "waiting for the readiness script of VM vm2, which has not succeeded yet",
+    );
     let port = ReadyWhen::Port(std::num::NonZeroU16::new(5432).unwrap());
-    check(port, "waits for port 5432 of VM vm2, which has no network card");
+    check(port, "waiting for port 5432 of VM vm2, which has no network card");
 }
 
 #[test]
@@ -93,7 +96,7 @@ fn a_delay_counts_from_when_the_dependency_was_there() {
         });
         running(cluster, AgentHealth::NotAsked)
     };
-    check(delayed(6), Some("6.0 s to pass since VM vm2 is there"));
+    check(delayed(6), Some("the start delay of 6.0 s after VM vm2"));
     check(delayed(5), None);
 }
 

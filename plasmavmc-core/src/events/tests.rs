@@ -26,25 +26,29 @@ fn a_vm_is_created_changed_and_removed() {
     let event = of_record(
         None,
         Some(&record),
-        Some(("vm.created", "VM vm1 was created: 1 vcpus, 1024 MB")),
+        Some(("vm.created", "VM vm1 was created: 1 vCPUs, 1024 MB")),
     );
     assert_eq!(event.unwrap().vm, Some(id));
     let off = record.with_power(PowerWanted::Off).unwrap();
-    of_record(Some(&record), Some(&off), Some(("vm.power", "VM vm1 is wanted off")));
+    of_record(
+        Some(&record),
+        Some(&off),
+        Some(("vm.power", "desired state of VM vm1 changed to stopped")),
+    );
     let bigger = record.spec().edit(|fields| fields.memory_mb = 2048).unwrap();
     let changed = record.with_spec(bigger).unwrap();
     of_record(
         Some(&record),
         Some(&changed),
-        Some(("vm.updated", "VM vm1 was changed: generation 2")),
+        Some(("vm.updated", "VM vm1 was updated: memory 1024 MB to 2048 MB")),
     );
     let deleted = record.delete().unwrap();
     of_record(
         Some(&record),
         Some(&deleted),
-        Some(("vm.deleted", "VM vm1 is to be deleted")),
+        Some(("vm.deleted", "VM vm1 is being deleted")),
     );
-    of_record(Some(&deleted), None, Some(("vm.removed", "VM vm1 is no more")));
+    of_record(Some(&deleted), None, Some(("vm.removed", "VM vm1 was deleted")));
     of_record(Some(&record), Some(&record), None);
 }
 
@@ -79,16 +83,12 @@ fn a_status_tells_states_crashes_and_the_agent() {
         (fields.state, fields.process) = (ObservedState::Starting, None);
         fields.crashes_at_ms = vec![NOW_MS];
     });
-    of_status(
-        Some(&running),
-        &crashed,
-        Some(("vm.crashed", "VM vm1 died by itself: ")),
-    );
+    of_status(Some(&running), &crashed, Some(("vm.crashed", "VM vm1 crashed: ")));
     let answering = edited(|fields| fields.agent = plasmavmc_types::AgentHealth::Responding);
     of_status(
         Some(&running),
         &answering,
-        Some(("vm.agent", "the agent of VM vm1 answers")),
+        Some(("vm.agent", "the guest agent of VM vm1 is responding")),
     );
     let other_process = edited(|fields| {
         let pid = process().pid + 1;
@@ -106,7 +106,7 @@ fn operations_begin_and_end() {
     check(
         &view,
         Changed::Operation(&id, None, Some(pending)),
-        Some(("operation.begun", "reboot of VM vm1 was asked for")),
+        Some(("operation.begun", "reboot of VM vm1 requested")),
     );
     let error = Code::Aborted.error("X", "it went wrong");
     let failed = pending.moved(OperationState::Failed(error), "", NOW_MS);
@@ -129,8 +129,8 @@ fn images_come_are_replaced_and_go() {
         ..image.clone()
     };
     let of_image = |before, after, expected| check(&view, Changed::Image(&image.name, before, after), expected);
-    of_image(None, Some(&image), Some(("image.created", "image debian-12 is there")));
-    let replaced = "image debian-12 was replaced by a newer one: it counts for disks that are made from now on";
+    of_image(None, Some(&image), Some(("image.created", "image debian-12 was added")));
+    let replaced = "image debian-12 was updated: only new disks use the new version";
     of_image(Some(&image), Some(&newer), Some(("image.replaced", replaced)));
     of_image(
         Some(&image),
@@ -146,7 +146,7 @@ fn the_progress_of_a_job_is_no_event_but_its_end_is() {
     let view = cluster().with_job(1, 2, |_| ()).view;
     let running = &view.operations[&operation_id(1)].value;
     let of_job = |before, after, expected| check(&view, Changed::Job(&running.id, before, after), expected);
-    let begun = ("operation.begun", "pull of image debian-12 has begun");
+    let begun = ("operation.begun", "pull of image debian-12 started");
     let event = of_job(None, Some(running), Some(begun)).unwrap();
     assert_eq!((event.operation, event.host), (Some(running.id), Some(host_id(2))));
     let further = Operation {
@@ -176,13 +176,13 @@ fn hosts_join_change_and_report_for_duty() {
     );
     let draining = record.with_mode(plasmavmc_types::HostMode::Draining);
     let changed = Changed::HostRecord(&id, Some(record), Some(&draining));
-    check(&view, changed, Some(("host.mode", "host h1 is draining from now on")));
+    check(&view, changed, Some(("host.mode", "host h1 is now draining")));
     for (leaving, text) in [
         (
             Leaving::Move,
-            "host h1 is being shut down; its VMs go elsewhere where they can",
+            "host h1 is shutting down; its VMs move to other hosts where possible",
         ),
-        (Leaving::Stay, "host h1 is being shut down; its VMs wait for it"),
+        (Leaving::Stay, "host h1 is shutting down; its VMs stay on this host"),
     ] {
         let departs = cluster().departing(1, leaving, 1).view;
         let departs = &departs.hosts[&id].record.as_ref().unwrap().value;
@@ -192,23 +192,15 @@ fn hosts_join_change_and_report_for_duty() {
         check(
             &view,
             back,
-            Some(("host.shutdown", "host h1 is not shut down after all")),
+            Some(("host.shutdown", "the shutdown of host h1 was cancelled")),
         );
     }
     let session = host.session.as_ref().unwrap().value;
     let opened = Changed::Session(&id, None, Some(&session));
-    check(
-        &view,
-        opened,
-        Some(("host.session", "host h1 reported for duty: session 1")),
-    );
+    check(&view, opened, Some(("host.session", "host h1 is online")));
     let fenced = session.fenced();
     let over = Changed::Session(&id, Some(&session), Some(&fenced));
-    check(
-        &view,
-        over,
-        Some(("host.session", "host h1 was fenced: session 1 is over")),
-    );
+    check(&view, over, Some(("host.session", "host h1 is offline and was fenced")));
     check(&view, Changed::Session(&id, Some(&session), Some(&session)), None);
 }
 
@@ -227,7 +219,7 @@ fn only_waiting_is_told_of_what_is_decided() {
     check(
         &view,
         Changed::Decision(&DecisionId { at_ms: 1, salt: 0 }, None, Some(&waits)),
-        Some(("vm.waits", "VM vm1 waits: no host fits")),
+        Some(("vm.waits", "VM vm1 cannot start yet: no host fits")),
     );
     check(
         &view,

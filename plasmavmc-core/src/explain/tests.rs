@@ -11,21 +11,23 @@ fn check(cluster: &Cluster, expected: &str) {
 #[test]
 fn one_sentence_says_what_is_wanted_what_is_and_why() {
     let cluster = Cluster::of_hosts(1).with_vm(1);
-    check(&cluster, "VM vm1 is wanted on and is pending: not placed yet.");
+    check(&cluster, "VM vm1 (desired state: running) is pending: not placed yet.");
     let running = cluster.placed(1, 1).says(1, ObservedState::Running);
-    check(&running, "VM vm1 is wanted on and is running on h1.");
+    check(&running, "VM vm1 (desired state: running) is running on h1.");
     check(
         &running.clone().silent(1, 12_000),
-        "VM vm1 is wanted on and is unknown on h1: host h1 last heard of 12 s ago; it was running then.",
+        "VM vm1 (desired state: running) is unknown on h1: host h1 last seen 12 s ago; last known \
+         state: running.",
     );
     let stopping = running.with_operation_of(1, 1, OperationKind::Stop { force: false }, |operation| {
-        operation.step = "asking the guest's agent".to_owned();
+        operation.step = "contacting the guest agent".to_owned();
     });
     check(
         &stopping,
-        "VM vm1 is wanted on and is running on h1. A stop is under way: asking the guest's agent.",
+        "VM vm1 (desired state: running) is running on h1. Operation in progress (stop): \
+         contacting the guest agent.",
     );
-    check(&Cluster::of_hosts(1), &format!("there is no VM {}", vm_id(1)));
+    check(&Cluster::of_hosts(1), &format!("VM {} not found", vm_id(1)));
 }
 
 #[test]
@@ -40,6 +42,7 @@ fn what_it_waits_for_is_said_once() {
         .says(1, ObservedState::Stopped);
     check(
         &cluster,
-        "VM vm1 is wanted on and is stopped on h1. It waits for VM vm2, which is not placed.",
+        "VM vm1 (desired state: running) is stopped on h1. It is waiting for VM vm2, which is not \
+         placed.",
     );
 }

@@ -58,7 +58,7 @@ fn what_another_host_can_start_is_leased() {
 
 #[test]
 fn what_nobody_else_can_start_is_not() {
-    check(&cluster(|_| ()), 1, 2, "2 voters");
+    check(&cluster(|_| ()), 1, 2, "3 voters, but the cluster has 2");
     check(&cluster(|fields| fields.ha = HaPolicy::Off), 1, 3, "ha = off");
     check(&cluster(|fields| on_pool(fields, "local")), 1, 3, "disk data");
     check(&cluster(|fields| on_pool(fields, "shared")), 3, 3, "disk data");
@@ -100,7 +100,7 @@ fn everything_that_is_opened_counts_and_not_only_the_disks() {
         volume: ShortName::new("base").unwrap(),
     };
     check(&cluster(clone_of(volume("shared"))), 1, 3, "leased");
-    let local = "the image that its disk data is made of";
+    let local = "the base image of its disk data";
     check(&cluster(clone_of(volume("local"))), 1, 3, local);
     // Also if the other host has a file at the same path: it may be another image.
     let has = |path: &'static str| {
@@ -160,12 +160,12 @@ fn what_cannot_be_promised_is_refused_with_the_remedy() {
             .unwrap()
             .contains("have bridge br1")
     );
-    assert!(refused(|_| (), 1).unwrap().contains("add hosts, or a witness"));
+    assert!(refused(|_| (), 1).unwrap().contains("add hosts or a witness"));
     assert!(
         refused(|fields| on_pool(fields, "local"), 3)
             .unwrap()
-            .contains("two hosts share")
+            .contains("use a shared pool")
     );
     let bound = |fields: &mut VmSpecFields| fields.affinity.hosts = vec![plasmavmc_types::HostName::new("h1").unwrap()];
-    assert!(refused(bound, 3).unwrap().contains("name another one"));
+    assert!(refused(bound, 3).unwrap().contains("add another host"));
 }

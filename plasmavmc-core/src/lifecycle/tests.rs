@@ -203,7 +203,7 @@ fn orders_for_a_host_that_is_silent_wait_and_say_so() {
         let admission = admitted(&silent, kind);
         assert_eq!((admission.record, admission.state), (None, OperationState::Pending));
         assert!(
-            admission.step.contains("host h1 last heard of 12 s ago"),
+            admission.step.contains("host h1 last seen 12 s ago"),
             "{}",
             admission.step
         );

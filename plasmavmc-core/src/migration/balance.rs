@@ -165,10 +165,10 @@ impl<'a> Chooser<'a> {
             change(candidate.to, memory_mb, 0)?,
         );
         let prefers = if candidate.preferences > 0 {
-            "the VM prefers that host; "
+            "preferred by affinity rules; "
         } else {
             ""
         };
-        Some(format!("{prefers}memory of {from}, of {to}"))
+        Some(format!("{prefers}allocated memory: {from}, {to}"))
     }
 }

@@ -81,7 +81,10 @@ impl<'a> Chooser<'a> {
                 (None, Some(_)) => format!("the migration of VM {name} was cancelled"),
                 (None, None) => match self.plan(vm, record, None) {
                     Ok(planned) if departs && planned.sends_disks(view) => {
-                        format!("VM {name} is not migrated: a shutdown does not wait until disks are copied")
+                        format!(
+                            "VM {name} is not migrated: a host shutdown does not wait for disks \
+                             to be copied"
+                        )
                     }
                     Ok(planned) => {
                         drain.waiting.push(planned);

@@ -88,15 +88,13 @@ impl<'a> Chooser<'a> {
             let message = format!("VM {} cannot be migrated: {why}", view.vm_name(request.vm));
             refusal(Code::FailedPrecondition, "NOT_MIGRATABLE", message)
         };
-        let does_not_run = || refused("it does not run".to_owned());
+        let does_not_run = || refused("it is not running".to_owned());
         let vm = view.vms.get(&request.vm).ok_or_else(does_not_run)?;
         let (Some(record), Some(placement), Some(status)) = (&vm.record, &vm.placement, vm.current_status()) else {
             return Err(does_not_run());
         };
         if record.value.spec().tpm {
-            return Err(refused(
-                "the state of its TPM moves only while it is off, in a cold migration".to_owned(),
-            ));
+            return Err(refused("a VM with a TPM supports only cold migration".to_owned()));
         }
         let copies_disks = copies_disks(view, &record.value);
         let asked = self.ask(&record.value).ok_or_else(does_not_run)?;
@@ -112,7 +110,7 @@ impl<'a> Chooser<'a> {
             operation: request.operation,
             from: side(placement.value, status.value.attempt),
             to: side(
-                next.ok_or_else(|| refused("it has no more incarnations".to_owned()))?,
+                next.ok_or_else(|| refused("its incarnation counter is exhausted".to_owned()))?,
                 AttemptId::from_uuid(request.operation.as_uuid()),
             ),
             copies_disks,
@@ -195,7 +193,7 @@ pub(crate) fn destination(
     request: Request,
 ) -> Result<HostId, String> {
     if request.to == Some(from) {
-        return Err(format!("it is on {} already", view.host_name(from)));
+        return Err(format!("it is already on {}", view.host_name(from)));
     }
     let is_meant = |host: HostId| host != from && request.to.is_none_or(|to| to == host);
     let chosen = asked.choose_where(|host| is_meant(host) && has_replica(view, request.vm, host));
@@ -211,7 +209,10 @@ pub(crate) fn destination(
 fn remedy(spec: &VmSpec, copies_disks: bool) -> &'static str {
     match copies_disks || spec.written_disks().next().is_none() {
         true => "",
-        false => ". Its disks move if all are in shared pools, or all are volumes of local pools on the bus virtio_blk",
+        false => {
+            ". To migrate, its disks must all be in shared pools, or all be virtio_blk volumes in \
+             local pools"
+        }
     }
 }
 
@@ -225,7 +226,7 @@ pub fn refuse_change(vm: &VmView, wanted: &VmSpec) -> Result<(), Rejection> {
         return Ok(());
     }
     let message = format!(
-        "VM {} is being migrated (operation {id}): wait for its end, or cancel it",
+        "VM {} is being migrated (operation {id}): wait for the migration to finish, or cancel it",
         has.name
     );
     Err(Rejection {
@@ -244,7 +245,7 @@ pub fn first_step(view: &ClusterView, vm: VmId, migration: &Migration) -> String
     let to = migration.to.placement.host;
     match !sends_disks(view, vm, migration) {
         true => format!("preparing host {}", view.host_name(to)),
-        false => format!("copying its disks to {}", view.host_name(to)),
+        false => format!("copying disks to {}", view.host_name(to)),
     }
 }
 
@@ -267,7 +268,7 @@ pub fn give_up(
     let Some(operation) = operation else { return write };
     let message = format!("{} was not migrated: {why}", operation.value.task.subject());
     let failed = OperationState::Failed(Code::FailedPrecondition.error("MIGRATION_FAILED", message));
-    write.replace_operation(operation, operation.value.moved(failed, "given up", now_ms))
+    write.replace_operation(operation, operation.value.moved(failed, "aborted", now_ms))
 }
 
 pub(crate) fn delete(vm: VmId, migration: &Stored<Migration>) -> Transaction {

@@ -88,10 +88,10 @@ fn a_refusal_says_what_is_against_each_host() {
         assert!(told.contains(expected), "{told}");
     };
     let plain = running(|_| {});
-    check(&plain, Some(1), "it is on h1 already");
+    check(&plain, Some(1), "it is already on h1");
     let closed = plain.mode(2, HostMode::Draining).silent(3, 60_000);
-    check(&closed, Some(2), "h2: it is being drained");
-    check(&closed, None, "h2: it is being drained; h3: ");
+    check(&closed, Some(2), "h2: draining");
+    check(&closed, None, "h2: draining; h3: ");
     check(&running(|vm| vm.memory_mb = 1 << 20), Some(3), "h3: needs 1048576 MB");
     check(&running(|vm| vm.tpm = true), None, "TPM");
 }
@@ -113,7 +113,7 @@ fn a_vm_on_its_way_has_its_room_at_the_destination() {
 fn vms_that_must_be_apart_do_not_migrate_to_one_host() {
     let apart = running(|_| {}).with_vm_of(2, |vm| vm.affinity.apart_from = vec![vm_id(1)]);
     let both = migrating(apart.placed(2, 3).says(2, ObservedState::Running), 2);
-    assert!(prepared(&both, 2, Some(2)).unwrap_err().contains("must be apart"));
+    assert!(prepared(&both, 2, Some(2)).unwrap_err().contains("anti-affinity rule"));
 }
 
 #[test]
@@ -129,14 +129,14 @@ fn the_controller_gives_up_what_can_no_longer_be_committed() {
     };
     check(|cluster| cluster, None);
     check(|cluster| cluster.mode(1, HostMode::Draining), None);
-    check(|cluster| cluster.booted(2), Some("host h2 was lost"));
+    check(|cluster| cluster.booted(2), Some("host h2 went offline"));
     check(
         |cluster| cluster.mode(2, HostMode::Draining),
-        Some("host h2 takes no VMs any more"),
+        Some("host h2 no longer accepts VMs"),
     );
     check(
         |cluster| cluster.off(1),
-        Some("it was stopped, deleted or moved meanwhile"),
+        Some("the VM was stopped, deleted or moved during the migration"),
     );
 }
 
@@ -163,7 +163,7 @@ fn a_drain_tries_a_vm_once_for_each_request_and_waits_for_room() {
     };
     let closed = crowded(&[2]).mode(2, HostMode::Draining).mode(3, HostMode::Draining);
     let waiting = controlled(drained(closed, 2), NOW_MS);
-    assert!(why(&waiting).contains("h2: it is being drained"));
+    assert!(why(&waiting).contains("h2: draining"));
     let moving = controlled(waiting.mode(3, HostMode::Active), NOW_MS);
     assert_eq!(under_way(&moving), ["vm1>h3"]);
     let staying = controlled(cancelled(moving, 1), NOW_MS);
@@ -212,11 +212,11 @@ fn the_proposed_moves_even_out_the_hosts_and_nothing_is_proposed_after_them() {
     });
     check(follower.placed(2, 1).says(2, ObservedState::Running), &[]);
     let even = [
-        "memory of h1 from 75% to 38%, of h3 from 0% to 38%",
-        "memory of h1 from 38% to 13%, of h2 from 0% to 25%",
+        "allocated memory: h1 from 75% to 38%, h3 from 0% to 38%",
+        "allocated memory: h1 from 38% to 13%, h2 from 0% to 25%",
     ];
     check(crowded(&[1, 2, 3]), &even);
-    let one_host = ["memory of h1 from 75% to 38%, of h2 from 0% to 38%"];
+    let one_host = ["allocated memory: h1 from 75% to 38%, h2 from 0% to 38%"];
     check(crowded(&[1, 2, 3]).mode(3, HostMode::Maintenance), &one_host);
     let mut packed = crowded(&[1, 2, 3]);
     packed
@@ -227,7 +227,7 @@ fn the_proposed_moves_even_out_the_hosts_and_nothing_is_proposed_after_them() {
         |host: &str| running(|vm| (vm.memory_mb, vm.affinity.prefer_hosts) = (2048, vec![host.parse().unwrap()]));
     check(
         prefers("h2"),
-        &["the VM prefers that host; memory of h1 from 25% to 0%, of h2 from 0% to 25%"],
+        &["preferred by affinity rules; allocated memory: h1 from 25% to 0%, h2 from 0% to 25%"],
     );
     let beside = prefers("h1").with_vm_of(2, |vm| vm.tpm = true).placed(2, 1);
     check(beside.says(2, ObservedState::Running), &[]);

@@ -30,13 +30,13 @@ pub fn cancel(operation: &Stored<Operation>, vm: Option<&VmView>, now_ms: u64) -
     if let Some(migration) = migration.filter(|migration| migration.value.operation == *id) {
         let cancelled = operation
             .value
-            .moved(OperationState::Cancelled, "the VM stays where it is", now_ms);
+            .moved(OperationState::Cancelled, "the VM stays on the source host", now_ms);
         return Ok(migration::delete(*vm_id, migration).replace_operation(operation, cancelled));
     }
     let why_not = match operation.value.state {
-        _ if *kind == OperationKind::Delete => Some("cannot be taken back"),
+        _ if *kind == OperationKind::Delete => Some("cannot be undone"),
         OperationState::Pending => None,
-        _ => Some("has begun and can no longer be cancelled"),
+        _ => Some("has already started and can no longer be cancelled"),
     };
     if let Some(why_not) = why_not {
         let message = format!("the {kind} of VM {name} {why_not}");
@@ -70,8 +70,8 @@ fn has_started(vm: &VmView) -> bool {
 pub(crate) fn cancelled(kind: OperationKind, record: &VmRecord) -> String {
     let name = &record.spec().name;
     match kind.starts_vm() && record.power() == PowerWanted::Off {
-        true => format!("VM {name} stays switched off until you start it"),
-        false => "cancelled before it began".to_owned(),
+        true => format!("VM {name} stays stopped until you start it"),
+        false => "cancelled before it started".to_owned(),
     }
 }
 
@@ -112,11 +112,11 @@ mod tests {
         let stopping = Cluster::of_hosts(1).with_vm(1).with_operation_of(1, 1, STOP, begun);
         let why = after(stopping).unwrap_err();
         assert!(
-            why.starts_with("the stop of VM vm1 has begun") && why.contains("no longer"),
+            why.starts_with("the stop of VM vm1 has already started") && why.contains("no longer"),
             "{why}"
         );
         let deleted = Cluster::of_hosts(1).with_vm(1).deleted(1);
         let why = after(deleted.with_operation(1, 1, OperationKind::Delete)).unwrap_err();
-        assert_eq!(why, "the delete of VM vm1 cannot be taken back");
+        assert_eq!(why, "the delete of VM vm1 cannot be undone");
     }
 }

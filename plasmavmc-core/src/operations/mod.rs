@@ -84,7 +84,7 @@ pub fn admit(
             work: DiskWork::Recreate { .. } | DiskWork::Open { .. } | DiskWork::Import,
         } => {
             if let Some((other, _)) = snapshots::jobs_of(view, *vm).next() {
-                let message = format!("VM {name} is being created already, by operation {}", other.id);
+                let message = format!("VM {name} is already being created (operation {})", other.id);
                 return Err(refusal(Code::Aborted, "OPERATION_IN_PROGRESS", message));
             }
             (Transaction::new(), host)
@@ -101,7 +101,10 @@ pub fn admit(
     let runner = view.open_epoch(host).map(|epoch| (host, epoch));
     // Any host takes over a workflow that has none.
     if runner.is_none() && !matches!(task, Task::Workflow(_)) {
-        let message = format!("host {}, which has to do this, is not in contact", view.host_name(host));
+        let message = format!(
+            "this operation requires host {}, which is unreachable",
+            view.host_name(host)
+        );
         return Err(refusal(Code::FailedPrecondition, "HOST_AWAY", message));
     }
     let timeout_ms = timeout_ms(&task);
@@ -186,7 +189,10 @@ pub(crate) fn orphaned(view: &ClusterView, operation: &Operation, now_ms: u64) -
         _ if operation.is_ended() => None,
         (Task::Lifecycle { .. }, _) => None,
         (_, Some(host)) if owner(view, operation).is_none() && operation.workflow().is_none() => {
-            let message = format!("host {} was lost during the operation: try again", view.host_name(host));
+            let message = format!(
+                "host {} went offline during the operation: try again",
+                view.host_name(host)
+            );
             Some(Code::Aborted.error(HOST_LOST, message))
         }
         _ => overdue(operation, now_ms.saturating_sub(GRACE_MS)),

@@ -205,7 +205,7 @@ pub fn rights(view: &ClusterView, requester: Option<&Requester>, now_ms: u64) ->
         _ => Err(refusal(
             Code::PermissionDenied,
             "USER_CHANGED",
-            "the user who asked for this no longer has the right to do it".to_owned(),
+            "the user who requested this operation no longer has permission for it".to_owned(),
         )),
     }
 }

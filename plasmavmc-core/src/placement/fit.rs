@@ -51,7 +51,7 @@ impl<'a> Candidate<'a> {
 
 fn closed(view: &ClusterView, heard: &Heard, id: HostId, known: &HostView) -> Vec<String> {
     let Some(record) = known.record.as_ref().map(|record| &record.value) else {
-        return vec!["it was removed from the cluster".to_owned()];
+        return vec!["removed from the cluster".to_owned()];
     };
     let shown = host(view, heard, id);
     if shown.state == HostState::Witness {
@@ -59,11 +59,11 @@ fn closed(view: &ClusterView, heard: &Heard, id: HostId, known: &HostView) -> Ve
     }
     let mode = match record.mode() {
         HostMode::Active => None,
-        HostMode::Draining => Some("it is being drained".to_owned()),
-        HostMode::Maintenance => Some("it is in maintenance".to_owned()),
+        HostMode::Draining => Some("draining".to_owned()),
+        HostMode::Maintenance => Some("in maintenance".to_owned()),
     };
     let absent = (shown.state != HostState::Alive).then_some(shown.reason);
-    let departs = known.departure().map(|_| "it is being shut down".to_owned());
+    let departs = known.departure().map(|_| "shutting down".to_owned());
     mode.into_iter().chain(departs).chain(absent).collect()
 }
 
@@ -91,22 +91,23 @@ impl fmt::Display for Reason<'_> {
             Self::Closed(why) => f.write_str(why),
             Self::BoundTo(hosts) => {
                 let hosts: Vec<&str> = hosts.iter().map(|name| name.as_str()).collect();
-                write!(f, "the VM is bound to {}", hosts.join(", "))
+                write!(f, "the VM is pinned to {}", hosts.join(", "))
             }
-            Self::ApartFrom(name) => write!(f, "has VM {name}, which it must be apart from"),
-            Self::TogetherWith(name, place) => write!(f, "must be with VM {name}, which is on {place}"),
+            Self::ApartFrom(name) => write!(f, "anti-affinity rule with VM {name}"),
+            Self::TogetherWith(name, place) => write!(f, "affinity rule with VM {name}, which is on {place}"),
             Self::DataOn(owner, opened) => {
                 let opened: Vec<String> = opened.iter().map(ToString::to_string).collect();
-                write!(f, "cannot open what the VM has on {owner}: {}", opened.join(", "))
+                write!(f, "cannot access the VM's storage on {owner}: {}", opened.join(", "))
             }
-            Self::NoCopy => f.write_str("does not have all data of the VM's disks"),
-            Self::KeptOn(host) => write!(f, "the disks that the VM takes over are on {host}"),
-            Self::NoKvm => {
-                f.write_str("has no KVM, unlike the VM's host; to allow that, make it a preferred host of the VM")
-            }
-            Self::SizeUnknown => f.write_str("it has not said yet what it can carry"),
+            Self::NoCopy => f.write_str("has no in-sync replica"),
+            Self::KeptOn(host) => write!(f, "the kept disks for this VM are on {host}"),
+            Self::NoKvm => f.write_str(
+                "has no hardware virtualization, unlike the current host; to allow emulation, \
+                     make it a preferred host of the VM",
+            ),
+            Self::SizeUnknown => f.write_str("has not reported its capacity yet"),
             Self::Memory { needs, free, of } => write!(f, "needs {needs} MB, {free} of {of} free"),
-            Self::Processors { needs, free, of } => write!(f, "needs {needs} vcpus, {free} of {of} free"),
+            Self::Processors { needs, free, of } => write!(f, "needs {needs} vCPUs, {free} of {of} free"),
             Self::Pool(pool) => write!(f, "has no pool {pool}"),
             Self::Network(network) => write!(f, "has no {network}"),
         }

@@ -193,8 +193,8 @@ impl<'p> Asked<'p> {
         let each = each.collect::<Vec<_>>().join("; ");
         match self.candidates.len() {
             0 => "no host has joined the cluster yet".to_owned(),
-            hosts if hosts <= NAMED => format!("no host fits: {each}"),
-            hosts => format!("no host fits: {each}; and {} more", hosts - NAMED),
+            hosts if hosts <= NAMED => format!("no suitable host: {each}"),
+            hosts => format!("no suitable host: {each}; and {} more", hosts - NAMED),
         }
     }
 

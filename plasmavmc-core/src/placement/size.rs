@@ -29,11 +29,14 @@ pub fn too_large(view: &ClusterView, wanted: &VmSpec, before: Option<&VmSpec>) -
     };
     let none = match bound.is_empty() {
         true => "no host",
-        false => "none of the hosts that it is bound to",
+        false => "no host that the VM is pinned to",
     };
     let mut problems = Vec::new();
     if wanted.vcpus > most_vcpus {
-        let problem = format!("is {}, and {none} takes more than {most_vcpus}", wanted.vcpus);
+        let problem = format!(
+            "is {}, but {none} has capacity for more than {most_vcpus}",
+            wanted.vcpus
+        );
         problems.push(("vcpus".to_owned(), problem));
     }
     // The host with the most memory may have fewer processors than the VM needs.
@@ -42,7 +45,7 @@ pub fn too_large(view: &ClusterView, wanted: &VmSpec, before: Option<&VmSpec>) -
     let most_mb = wide.map(|host| host.memory_mb).max().unwrap_or_default();
     if wanted.memory_mb > most_mb {
         let problem = format!(
-            "is {}, and {none} takes more than {most_mb} with {vcpus} vcpus",
+            "is {}, but {none} has capacity for more than {most_mb} with {vcpus} vCPUs",
             wanted.memory_mb
         );
         problems.push(("memory_mb".to_owned(), problem));
@@ -91,14 +94,14 @@ mod tests {
         };
         check(32, 8192, &[]);
         check(4, 65_536, &[]);
-        let vcpus = "vcpus is 99, and no host takes more than 32";
+        let vcpus = "vcpus is 99, but no host has capacity for more than 32";
         check(99, 64, &[vcpus]);
         check(
             5,
             8193,
-            &["memory_mb is 8193, and no host takes more than 8192 with 5 vcpus"],
+            &["memory_mb is 8193, but no host has capacity for more than 8192 with 5 vCPUs"],
         );
-        let memory = "memory_mb is 65537, and no host takes more than 8192 with 32 vcpus";
+        let memory = "memory_mb is 65537, but no host has capacity for more than 8192 with 32 vCPUs";
         check(99, 65_537, &[vcpus, memory]);
     }
 
@@ -119,7 +122,7 @@ mod tests {
     fn only_hosts_that_may_run_the_vm_count_and_what_it_had_stays() {
         let bound = |fields: &mut VmSpecFields| fields.affinity.hosts = vec![HostName::new("h2").unwrap()];
         let (free, bound) = (spec(8, 64, |_| ()), spec(8, 64, bound));
-        let refused = "vcpus is 8, and none of the hosts that it is bound to takes more than 4";
+        let refused = "vcpus is 8, but no host that the VM is pinned to has capacity for more than 4";
         check(&cluster(), &bound, Some(&free), &[refused]);
         check(&cluster(), &bound, Some(&bound), &[]);
         let (was, is) = (spec(99, 64, |_| ()), spec(98, 64, |_| ()));
@@ -128,7 +131,7 @@ mod tests {
             &cluster(),
             &was,
             Some(&is),
-            &["vcpus is 99, and no host takes more than 32"],
+            &["vcpus is 99, but no host has capacity for more than 32"],
         );
     }
 }

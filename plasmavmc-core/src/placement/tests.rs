@@ -68,19 +68,19 @@ fn vms_are_spread_or_packed() {
 #[test]
 fn a_host_that_is_not_there_or_is_emptied_gets_nothing() {
     let cluster = Cluster::of_hosts(1).with_vm(1);
-    refused(&cluster.clone().silent(1, 12_000), "last heard of 12 s ago");
-    refused(&cluster.clone().mode(1, HostMode::Draining), "being drained");
+    refused(&cluster.clone().silent(1, 12_000), "last seen 12 s ago");
+    refused(&cluster.clone().mode(1, HostMode::Draining), "draining");
     refused(&cluster.clone().mode(1, HostMode::Maintenance), "in maintenance");
     let mut removed = cluster.clone();
     removed.view.hosts.get_mut(&host_id(1)).unwrap().record = None;
-    refused(&removed, "was removed");
+    refused(&removed, "removed from the cluster");
     let mut fenced = cluster.clone();
     let session = &mut fenced.view.hosts.get_mut(&host_id(1)).unwrap().session;
     session.as_mut().unwrap().value = session.as_ref().unwrap().value.fenced();
-    refused(&fenced, "is over");
+    refused(&fenced, "offline (fenced)");
     let mut unheard = cluster;
     unheard.heard.ago_ms.clear();
-    refused(&unheard, "not heard of");
+    refused(&unheard, "no heartbeat received");
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn what_a_vm_needs_for_its_next_start_is_looked_for_on_its_own_host() {
 #[test]
 fn a_witness_gets_no_vms() {
     let cluster = Cluster::default().with_witness(1).with_vm(1);
-    refused(&cluster, "it is a witness: it votes, and runs no VMs");
+    refused(&cluster, "witness: votes, but runs no VMs");
     check(&cluster.with_host(2, |_| ()), 2);
 }
 
@@ -124,7 +124,7 @@ fn memory_and_processors_are_counted_by_what_was_placed() {
     check(&still_runs.says(2, ObservedState::Stopped), 1);
 
     let wide = Cluster::of_hosts(1).with_vm_of(1, |fields| fields.vcpus = 33);
-    refused(&wide, "needs 33 vcpus, 32 of 32 free");
+    refused(&wide, "needs 33 vCPUs, 32 of 32 free");
 }
 
 #[test]
@@ -182,16 +182,25 @@ fn a_network_card_replaces_the_bridge_only_where_the_network_allows_it() {
 #[test]
 fn affinity_is_kept_from_both_sides() {
     let bound = |fields: &mut VmSpecFields| fields.affinity.hosts = vec![HostName::new("h2").unwrap()];
-    refused(&two().with_vm_of(1, bound), "bound to h2");
+    refused(&two().with_vm_of(1, bound), "pinned to h2");
 
     let apart = |fields: &mut VmSpecFields| fields.affinity.apart_from = vec![vm_id(2)];
-    refused(&two().with_vm_of(1, apart).with_vm(2).placed(2, 1), "apart from");
+    refused(
+        &two().with_vm_of(1, apart).with_vm(2).placed(2, 1),
+        "anti-affinity rule",
+    );
     let other_says = |fields: &mut VmSpecFields| fields.affinity.apart_from = vec![vm_id(1)];
-    refused(&two().with_vm(1).with_vm_of(2, other_says).placed(2, 1), "has VM vm2");
+    refused(
+        &two().with_vm(1).with_vm_of(2, other_says).placed(2, 1),
+        "anti-affinity rule with VM vm2",
+    );
 
     let together = |fields: &mut VmSpecFields| fields.affinity.together_with = vec![vm_id(2)];
     let cluster = two().with_vm_of(1, together).with_vm(2);
-    refused(&cluster.clone().placed(2, 2), "must be with VM vm2, which is on h2");
+    refused(
+        &cluster.clone().placed(2, 2),
+        "affinity rule with VM vm2, which is on h2",
+    );
     check(&cluster.clone().placed(2, 2), 2);
     check(&cluster, 1);
 }
@@ -275,7 +284,7 @@ fn a_vm_whose_data_lie_on_one_host_stays_there() {
     let stopped = |cluster: Cluster| cluster.placed(1, 2).says(1, ObservedState::Stopped);
     refused(
         &stopped(two().with_vm_of(1, file)),
-        "cannot open what the VM has on h2: its disk root",
+        "cannot access the VM's storage on h2: its disk root",
     );
 
     let nfs = PoolName::new("nfs").unwrap();
@@ -287,7 +296,7 @@ fn a_vm_whose_data_lie_on_one_host_stays_there() {
             })
         })
     };
-    refused(&stopped(with_pool(false).with_vm_of(1, volume("nfs"))), "cannot open");
+    refused(&stopped(with_pool(false).with_vm_of(1, volume("nfs"))), "cannot access");
     check(&stopped(with_pool(true).with_vm_of(1, volume("nfs"))), 1);
     // Never claimed, so it has no data on any host.
     check(&with_pool(false).with_vm_of(1, volume("nfs")).placed(1, 2), 1);
@@ -303,7 +312,10 @@ fn a_vm_goes_from_kvm_to_emulation_only_if_it_names_the_host() {
             .with_host(1, with("tcg: too slow"))
             .with_host(2, with("kvm: it ran"))
     };
-    refused(&hosts().with_vm(1).placed(1, 2).silent(2, 60_000), "has no KVM");
+    refused(
+        &hosts().with_vm(1).placed(1, 2).silent(2, 60_000),
+        "has no hardware virtualization",
+    );
     let prefers = |fields: &mut VmSpecFields| fields.affinity.prefer_hosts = vec!["h1".parse().unwrap()];
     check(&hosts().with_vm_of(1, prefers).placed(1, 2).silent(2, 60_000), 1);
 }

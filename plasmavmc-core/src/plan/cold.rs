@@ -25,33 +25,34 @@ pub fn move_cold(view: &ClusterView, heard: &Heard, request: Request, now_ms: u6
         .vms
         .get(&id)
         .and_then(|vm| Some((vm, living(vm)?, vm.placement.as_ref()?.value.host)));
-    let (vm, record, from) = found.ok_or_else(|| cannot("it is on no host; it gets one when it starts"))?;
+    let (vm, record, from) = found.ok_or_else(|| cannot("it is not placed on a host until it starts"))?;
     if let Some(why) = planning.held_back(vm, &record.value) {
         return Err(cannot(&why));
     }
     let asked = planning
         .roll
         .ask(&planning.loads, id)
-        .ok_or_else(|| cannot("it is gone"))?;
-    let remedy = "A cold move copies no disks: they must be in a shared pool, or have their replica there";
+        .ok_or_else(|| cannot("it no longer exists"))?;
+    let remedy = "Cold migration does not copy disks: they must be in a shared pool or have a replica on \
+         the destination host";
     let to = destination(view, &asked, from, request).map_err(|why| cannot(&format!("{why}. {remedy}")))?;
     if planning.open.contains_key(&id) {
-        return Err(cannot("an operation is under way: wait for its end"));
+        return Err(cannot("an operation is in progress: wait for it to finish"));
     }
     if is_wanted_on(&record.value) || vm.current_status().is_some() && !runs_nowhere(vm) {
         return Err(refused("VM_RUNNING", "stop it first"));
     }
     if let Search::Found(choice) = planning.search(id, |host| host == to) {
-        planning.relocate(ControlKind::Replace, vm, record, choice, "a client asked for it");
+        planning.relocate(ControlKind::Replace, vm, record, choice, "cold migration requested");
     }
     let action = planning
         .actions
         .pop()
-        .ok_or_else(|| cannot("its new host has not been heard yet: try again"))?;
+        .ok_or_else(|| cannot("no heartbeat from the destination host yet: try again"))?;
     let done = Admission {
         record: None,
         state: OperationState::Done,
-        step: format!("it is on {}", view.host_name(to)),
+        step: format!("moved to {}", view.host_name(to)),
         expects: Vec::new(),
     };
     let name = record.value.spec().name.clone();

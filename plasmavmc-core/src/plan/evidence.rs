@@ -17,16 +17,17 @@ impl Planning<'_> {
             let (spec, revision) = (record.value.spec(), record.revision);
             let power = match (record.value.is_deleted(), record.value.power()) {
                 (true, _) => "deleted",
-                (false, PowerWanted::On) => "wanted on",
-                (false, PowerWanted::Off) => "wanted off",
+                (false, PowerWanted::On) => "desired state running",
+                (false, PowerWanted::Off) => "desired state stopped",
             };
             let (vcpus, memory_mb, generation) = (spec.vcpus, spec.memory_mb, record.value.generation());
             facts.push(format!(
-                "VM: {power}, generation {generation}, {vcpus} vcpus, {memory_mb} MB (revision {revision})"
+                "VM: {power}, generation {generation}, {vcpus} vCPUs, {memory_mb} MB (revision \
+                 {revision})"
             ));
         }
         match &vm.placement {
-            None => facts.push("it is placed nowhere".to_owned()),
+            None => facts.push("not placed on a host".to_owned()),
             Some(placement) => {
                 let (host, revision) = (self.view.host_name(placement.value.host), placement.revision);
                 let incarnation = placement.value.incarnation;
@@ -38,9 +39,9 @@ impl Planning<'_> {
         match vm.current_status() {
             Some(status) => {
                 let (state, revision) = (status.value.state.vm_state(), status.revision);
-                facts.push(format!("its host says: {state} (revision {revision})"));
+                facts.push(format!("reported state: {state} (revision {revision})"));
             }
-            None if vm.placement.is_some() => facts.push("its host has not claimed it".to_owned()),
+            None if vm.placement.is_some() => facts.push("not claimed by its host".to_owned()),
             None => {}
         }
         facts
@@ -49,7 +50,7 @@ impl Planning<'_> {
     pub(super) fn facts_of_host(&self, host: HostId) -> String {
         let name = self.view.host_name(host);
         let Some(known) = self.view.hosts.get(&host) else {
-            return format!("host {name} does not belong to the cluster");
+            return format!("host {name} is not in the cluster");
         };
         let mut facts = Vec::new();
         if let Some(session) = &known.session {
@@ -59,12 +60,12 @@ impl Planning<'_> {
             ));
         }
         match self.heard.ago_ms.get(&host) {
-            Some(ago_ms) => facts.push(format!("heard {} ago", seconds(*ago_ms))),
-            None => facts.push("not heard".to_owned()),
+            Some(ago_ms) => facts.push(format!("last heartbeat {} ago", seconds(*ago_ms))),
+            None => facts.push("no heartbeat".to_owned()),
         }
         if let Some(heartbeat) = &known.heartbeat {
             let capacity = heartbeat.value.capacity;
-            facts.push(format!("takes {} vcpus, {} MB", capacity.vcpus, capacity.memory_mb));
+            facts.push(format!("capacity {} vCPUs, {} MB", capacity.vcpus, capacity.memory_mb));
         }
         format!("host {name}: {}", facts.join(", "))
     }
@@ -73,10 +74,10 @@ impl Planning<'_> {
         let text = |verdict: Verdict| match verdict.fits() {
             true if verdict.dislikes > 0 => {
                 let (name, dislikes, score) = (verdict.host_name, verdict.dislikes, verdict.score);
-                format!("{name} fits, {dislikes} preferences not met, score {score}")
+                format!("{name} is suitable, {dislikes} preferences not met, score {score}")
             }
-            true => format!("{} fits, score {}", verdict.host_name, verdict.score),
-            false => format!("{} does not: {}", verdict.host_name, verdict.reasons.join(", ")),
+            true => format!("{} is suitable, score {}", verdict.host_name, verdict.score),
+            false => format!("{} is not suitable: {}", verdict.host_name, verdict.reasons.join(", ")),
         };
         asked.verdicts().take(MAX_HOSTS).map(text).collect()
     }

@@ -43,7 +43,9 @@ impl<'a> Planning<'a> {
                 continue;
             }
             if record.value.spec().ha == HaPolicy::Off {
-                let text = "its host was fenced, and its policy is ha = off: it waits for its host".to_owned();
+                let text = "its host was fenced and HA is disabled (ha = off): waiting for the host to \
+                     return"
+                    .to_owned();
                 self.note_waiting(id, vm, text, Vec::new());
                 continue;
             }
@@ -95,7 +97,7 @@ impl<'a> Planning<'a> {
             .next_in(self.view.settings().recovery.generation, choice.host);
         let left = from.value.host;
         let (name, left_name) = (&choice.name, self.view.host_name(left));
-        let text = format!("started on {name}: it ran leased on {left_name}, which was fenced");
+        let text = format!("failover to {name}: host {left_name} was fenced");
         let session = self.session_of(left);
         let going = Going {
             kind: ControlKind::Failover,
@@ -120,7 +122,10 @@ impl<'a> Planning<'a> {
             return;
         };
         let name = self.view.host_name(from.value.host);
-        let text = format!("it is wanted off and {name} was fenced: it is killed there, not thawed");
+        let text = format!(
+            "host {name} was fenced and the desired state is stopped: the VM will be killed \
+             there, not resumed"
+        );
         let mut change = Transaction::new()
             .expect(Key::VmRecord(id), record.revision)
             .expect_seen(Key::Placement(id), vm.placement.as_ref())
@@ -149,7 +154,7 @@ impl<'a> Planning<'a> {
         };
         let stops: Vec<_> = open.iter().filter(is_stop).take(OPERATIONS_AT_ONCE).copied().collect();
         stops.into_iter().fold(change, |change, operation| {
-            let step = format!("its host {host} was fenced: nothing of it executes, and it is not thawed");
+            let step = format!("host {host} was fenced: the VM is not running and will not be resumed");
             self.touched.insert(operation.value.id);
             change.replace_operation(
                 operation,

@@ -30,7 +30,7 @@ impl Planning<'_> {
         let name = self.view.host_name(host);
         let silent = seconds(overdue.silent_for_ms);
         let failover_after = seconds(overdue.patience_ms);
-        let text = format!("host {name} was not heard for {silent}: what it ran leased may start elsewhere");
+        let text = format!("host {name} sent no heartbeat for {silent}: its HA VMs can fail over");
         let contact = &self.heard.contact;
         let decision = Decision {
             at_ms: self.now_ms,
@@ -40,9 +40,12 @@ impl Planning<'_> {
             text,
             evidence: vec![
                 self.facts_of_host(host),
-                format!("by its last heartbeat and the timings of the cluster it is given up after {failover_after}"),
                 format!(
-                    "a majority confirmed {} ago that this server leads; commits have flowed for {}",
+                    "failover timeout: {failover_after} (from its last heartbeat and the cluster \
+                     timings)"
+                ),
+                format!(
+                    "a quorum confirmed this leader {} ago; commits uninterrupted for {}",
                     seconds(contact.quorum_ago_ms.unwrap_or_default()),
                     seconds(contact.flowing_for_ms)
                 ),

@@ -56,13 +56,14 @@ impl<'a> Planning<'a> {
             return Some(end_with_vm(operation));
         }
         if kind == OperationKind::Delete && may_be_reassigned(self.view, vm) {
-            let step = "its host was fenced: nothing of it executes, and what is left is killed when that host returns";
+            let step = "its host was fenced: the VM is not running, and any remaining process will be \
+                 killed when the host returns";
             return Some((OperationState::Done, step.to_owned()));
         }
         let is_there = |owner| host(self.view, self.heard, owner).state == HostState::Alive;
         let owner = vm.placement.as_ref().map(|placement| placement.value.host);
         if kind == OperationKind::Delete && runs_no_more(vm) && !owner.is_some_and(is_there) {
-            let step = "nothing of it runs, and its disks are removed when its host is back";
+            let step = "the VM is not running; its disks will be deleted when its host is back online";
             return Some((OperationState::Done, step.to_owned()));
         }
         // A deletion cannot be undone.
@@ -87,8 +88,11 @@ impl<'a> Planning<'a> {
     fn ending_of_start(&self, kind: OperationKind, vm: &VmView, record: &VmRecord) -> Option<(OperationState, String)> {
         if record.power() == PowerWanted::Off {
             return Some(match kind {
-                OperationKind::Create => (OperationState::Done, "created; it is switched off".to_owned()),
-                _ => (OperationState::Cancelled, "the VM was switched off again".to_owned()),
+                OperationKind::Create => (OperationState::Done, "created, not started".to_owned()),
+                _ => (
+                    OperationState::Cancelled,
+                    "the VM was stopped in the meantime".to_owned(),
+                ),
             });
         }
         let placement = vm.placement.as_ref()?;
@@ -97,11 +101,11 @@ impl<'a> Planning<'a> {
             ObservedState::Failed { reason } if is_about(status, record) => {
                 let message = after_failure(reason, &record.spec().name);
                 let error = Code::FailedPrecondition.error("VM_FAILED", message);
-                Some((OperationState::Failed(error), "the VM could not be started".to_owned()))
+                Some((OperationState::Failed(error), "the VM failed to start".to_owned()))
             }
             ObservedState::Running | ObservedState::Paused { .. } => {
                 let is_true = host(self.view, self.heard, placement.value.host).state == HostState::Alive;
-                is_true.then(|| (OperationState::Done, "it runs".to_owned()))
+                is_true.then(|| (OperationState::Done, "running".to_owned()))
             }
             _ => None,
         }
@@ -120,30 +124,32 @@ impl<'a> Planning<'a> {
 
     fn late(&self, operation: &Operation, vm: &VmView) -> (OperationState, String) {
         let took = seconds(operation.deadline_ms.saturating_sub(operation.created_at_ms));
-        let mut message = format!("the {} was not done within {took}", operation.title());
+        let mut message = format!("the {} timed out after {took}", operation.title());
         if !operation.step.is_empty() {
             message = format!("{message}: {}", operation.step);
         }
         let (reason, what_follows) = match operation.action() {
             Some(kind) if kind.starts_vm() && vm.placement.is_none() => (
                 "NO_HOST_FITS",
-                "the VM stays wanted on and is placed as soon as a host fits; stop or delete it if that is not wanted",
+                "the VM will still start as soon as a suitable host is available; stop or delete \
+                 it to prevent that",
             ),
             Some(kind) if kind.starts_vm() => (
                 "NOT_STARTED",
-                "the VM stays wanted on; `explain` tells what it waits for",
+                "the desired state remains running; `explain` shows what the VM is waiting for",
             ),
             Some(OperationKind::Delete) => (
                 "NOT_CONFIRMED",
-                "the VM stays deleted and is taken out as soon as its host confirms that nothing of it runs and that its disks are removed",
+                "the deletion will complete as soon as the host confirms that the VM is stopped \
+                 and its disks are deleted",
             ),
             _ => (
                 "HOST_DID_NOT_ANSWER",
-                "look at the VM and its host; what was begun may still come to its end",
+                "check the VM and its host; the action might still complete",
             ),
         };
         let error = Code::DeadlineExceeded.error(reason, format!("{message}; {what_follows}"));
-        (OperationState::Failed(error), "its time is up".to_owned())
+        (OperationState::Failed(error), "timed out".to_owned())
     }
 }
 

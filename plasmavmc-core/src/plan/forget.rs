@@ -46,7 +46,7 @@ impl<'a> Planning<'a> {
             change = change.replace_operation(operation, operation.value.moved(state, step, self.now_ms));
             self.touched.insert(operation.value.id);
         }
-        let text = format!("VM {name} was deleted, and nothing of it runs: it is taken out");
+        let text = format!("VM {name} was deleted and is not running: removed from the cluster");
         let mut decision = self.decision(ControlKind::Forget, id, None, text);
         decision.evidence = self.facts_of_vm(vm);
         self.act(ControlKind::Forget, Some(id), change.because(decision));
@@ -79,9 +79,9 @@ fn has_copies(view: &ClusterView, vm: &VmView) -> bool {
 /// How an operation ends if its VM no longer exists.
 pub(super) fn end_with_vm(operation: &Stored<Operation>) -> (OperationState, String) {
     match operation.value.action() {
-        Some(OperationKind::Delete) => (OperationState::Done, "nothing is left of it".to_owned()),
+        Some(OperationKind::Delete) => (OperationState::Done, "deleted".to_owned()),
         _ => {
-            let error = Code::Aborted.error("VM_DELETED", "the VM was deleted meanwhile");
+            let error = Code::Aborted.error("VM_DELETED", "the VM was deleted during the operation");
             (OperationState::Failed(error), "the VM was deleted".to_owned())
         }
     }

@@ -40,7 +40,7 @@ fn held_back(view: &ClusterView, vm: &VmView, record: &VmRecord) -> Option<Strin
     }?;
     let name = view.host_name(host);
     Some(format!(
-        "host {name} was lost when the cluster was recovered, and may run it: once it is off, remove it from the \
-         cluster as dead"
+        "host {name} was missing during cluster recovery and might still be running the VM: power \
+         the host off, then remove it from the cluster as dead"
     ))
 }

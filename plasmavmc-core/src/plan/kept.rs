@@ -9,7 +9,10 @@ use crate::view::VmView;
 /// Explains how to give the kept disks to another VM.
 pub(super) fn how_to_take_over(kept: &KeptDisks) -> String {
     let options = &kept.options;
-    format!("its disks are kept, and a VM gets them only if it names them; to give them to a new VM: {options}")
+    format!(
+        "its disks are kept and are not reused automatically; to attach them to a new VM: \
+         {options}"
+    )
 }
 
 impl Planning<'_> {
@@ -91,5 +94,5 @@ pub(super) fn left_files(vm: &VmView) -> Option<String> {
         DiskLocation::Volume { .. } => None,
     };
     let files: Vec<String> = disks.iter().filter_map(path).collect();
-    (!files.is_empty()).then(|| format!("its files stay where they are: {}", files.join(", ")))
+    (!files.is_empty()).then(|| format!("its files were not deleted: {}", files.join(", ")))
 }

@@ -48,11 +48,11 @@ impl Planning<'_> {
             });
         };
         let what = if host.departure().is_some() {
-            "shut down"
+            "shutting down"
         } else {
-            "drained"
+            "draining"
         };
-        let why = format!("host {} is being {what}", record.value.name());
+        let why = format!("host {} is {what}", record.value.name());
         let mut action = (drain.migrating.len() < at_a_time).then(|| self.migrate(ControlKind::Drain, next, &why))?;
         action.change = action.change.expect(Key::HostRecord(id), record.revision);
         Some(action)
@@ -72,7 +72,7 @@ impl Planning<'_> {
 
     fn migrate(&self, kind: ControlKind, planned: Planned<'_>, why: &str) -> ControlAction {
         let (vm, to) = (planned.record.id(), planned.destination());
-        let text = format!("migrates to {}: {why}", self.view.host_name(to));
+        let text = format!("migrating to {}: {why}", self.view.host_name(to));
         let mut decision = self.decision(kind, vm, None, text);
         decision.evidence = self
             .view
@@ -103,24 +103,24 @@ impl Planning<'_> {
         let name = |side: MigrationSide| self.view.host_name(side.placement.host);
         let is_lost = |side: &MigrationSide| self.view.revision_of(&Key::Session(side.placement.host)) != side.session;
         if let Some(lost) = [migration.from, migration.to].into_iter().find(is_lost) {
-            return Some(format!("host {} was lost", name(lost)));
+            return Some(format!("host {} went offline", name(lost)));
         }
         if vm.current_migration().is_none() || !vm.record.as_ref().is_some_and(|it| is_wanted_on(&it.value)) {
-            return Some("it was stopped, deleted or moved meanwhile".to_owned());
+            return Some("the VM was stopped, deleted or moved during the migration".to_owned());
         }
         let destination = self.view.hosts.get(&migration.to.placement.host);
         let record = destination.filter(|host| host.departure().is_none());
         let record = record.and_then(|host| host.record.as_ref());
         if record.is_none_or(|record| record.value.mode() != HostMode::Active) {
-            return Some(format!("host {} takes no VMs any more", name(migration.to)));
+            return Some(format!("host {} no longer accepts VMs", name(migration.to)));
         }
         let source = self.view.hosts.get(&migration.from.placement.host);
         if source.is_some_and(|host| host.departure().is_some()) && sends_disks(self.view, id, migration) {
-            return Some(format!("host {} is being shut down", name(migration.from)));
+            return Some(format!("host {} is shutting down", name(migration.from)));
         }
         let operation = self.view.migration_of(id);
         let is_late = operation.is_none_or(|operation| self.now_ms >= operation.value.deadline_ms);
-        is_late.then(|| "its time is up".to_owned())
+        is_late.then(|| "timed out".to_owned())
     }
 
     /// How the operation of a migration ends that was committed, if the destination cannot let the guest go on.
@@ -132,9 +132,9 @@ impl Planning<'_> {
         if vm.migration.is_some() || vm.is_arriving() && has_host {
             return None;
         }
-        let message =
-            "the VM had been given to its new host, and lost its memory there: it is restarted as after a crash";
+        let message = "the VM lost its memory state on the destination host after the switchover: this is \
+             handled as a crash, and the VM is restarted";
         let error = Code::Aborted.error("LOST_ON_ARRIVAL", message);
-        Some((OperationState::Failed(error), "it did not go on".to_owned()))
+        Some((OperationState::Failed(error), "failed to resume".to_owned()))
     }
 }

@@ -59,7 +59,7 @@ impl Planning<'_> {
     fn why_away(&self, id: VmId, vm: &VmView, starts: bool) -> Option<String> {
         let placement = vm.placement.as_ref()?;
         if has_lost_host(self.view, vm) {
-            return Some(format!("host {} was taken out of the cluster", placement.value.host));
+            return Some(format!("host {} was removed from the cluster", placement.value.host));
         }
         let is_still = vm.current_status().is_none() || matches!(stopped(vm), Some(ObservedState::Stopped));
         if !(starts || is_still) || self.is_being_ordered(id) {
@@ -70,11 +70,11 @@ impl Planning<'_> {
         let known = self.view.hosts.get(&owner)?;
         match known.departure().map(|departure| departure.leaving) {
             Some(Leaving::Stay) => return None,
-            Some(Leaving::Move) => return starts.then(|| format!("host {name} is being shut down")),
+            Some(Leaving::Move) => return starts.then(|| format!("host {name} is shutting down")),
             None => {}
         }
         match known.record.as_ref().map(|record| record.value.mode()) {
-            Some(HostMode::Draining) => Some(format!("host {name} is being drained")),
+            Some(HostMode::Draining) => Some(format!("host {name} is draining")),
             Some(HostMode::Maintenance) => Some(format!("host {name} is in maintenance")),
             Some(HostMode::Active) if starts => {
                 let shown = host(self.view, self.heard, owner);
@@ -100,7 +100,7 @@ impl Planning<'_> {
             _ => return None,
         };
         let host = self.view.host_name(vm.placement.as_ref()?.value.host);
-        (is_about(status, record) && !self.is_being_ordered(id)).then(|| format!("it failed on {host}: {reason}"))
+        (is_about(status, record) && !self.is_being_ordered(id)).then(|| format!("failed on {host}: {reason}"))
     }
 
     /// The network that a waiting VM needs and its host does not have.
@@ -112,7 +112,7 @@ impl Planning<'_> {
         );
         let mut networks = record.spec().nics.iter().map(|nic| &nic.network);
         let missing = networks.find(|network| !self.view.has_network(name, facts, network))?;
-        has(status, WAITING).then(|| format!("it has no {missing}"))
+        has(status, WAITING).then(|| format!("the host has no {missing}"))
     }
 
     fn retry_elsewhere(&mut self, id: VmId, vm: &VmView, record: &Stored<VmRecord>, why: &str) -> bool {
@@ -165,7 +165,7 @@ impl Planning<'_> {
         let placement = from
             .value
             .next_in(self.view.settings().recovery.generation, choice.host);
-        let text = format!("moved to {}: {why}, and nothing of it runs there", choice.name);
+        let text = format!("moved to {} while not running: {why}", choice.name);
         let is_lost = has_lost_host(self.view, vm);
         let left = from.value.host;
         let going = Going {

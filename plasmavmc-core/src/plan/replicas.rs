@@ -39,9 +39,9 @@ impl Planning<'_> {
         let name = self.view.host_name(owner);
         let is_unstarted = is_fenced(self.view, owner) && !known.copies.value.live;
         let why = if known.is_open(owner) {
-            format!("host {name} may have lost writes to its disks, usually by a reboot")
+            format!("host {name} might have lost disk writes, usually because of a reboot")
         } else if is_unstarted && record.value.spec().ha != HaPolicy::Off {
-            format!("host {name} was fenced before it had started the guest")
+            format!("host {name} was fenced before it started the guest")
         } else {
             return;
         };
@@ -61,7 +61,7 @@ impl Planning<'_> {
         let mut verdicts = asked.verdicts();
         let heir = verdicts.find(|verdict| known.is_there(verdict.host) && !verdict.reasons.is_empty())?;
         let (name, reasons) = (heir.host_name, heir.reasons.join(", "));
-        Some(format!("all data is on {name}: {reasons}"))
+        Some(format!("the in-sync replica is on {name}: {reasons}"))
     }
 
     fn arrange(&mut self, known: &Known<'_>, record: &VmRecord) {
@@ -80,7 +80,7 @@ impl Planning<'_> {
         };
         let keeping: Vec<HostId> = keeping(&change).collect();
         let names: Vec<String> = keeping.iter().map(|host| self.view.host_name(*host)).collect();
-        let text = format!("its disks are kept on {}", names.join(" and "));
+        let text = format!("replicas placed on {}", names.join(" and "));
         let mut decision = self.decision(ControlKind::Copies, known.vm, None, text);
         decision.evidence = keeping.into_iter().map(|host| self.facts_of_host(host)).collect();
         self.act(ControlKind::Copies, Some(known.vm), change.because(decision));

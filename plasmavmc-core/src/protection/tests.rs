@@ -30,14 +30,14 @@ fn what_is_not_leased_is_told_with_the_reason() {
     check(&placed, 3, None);
     check(&running(placed.clone(), 1, true), 3, None);
     let alone = running(placed.clone(), 1, false);
-    check(&alone, 2, Some("the store has 2 voters"));
-    check(&alone, 3, Some("is about to see to it"));
+    check(&alone, 2, Some("HA requires 3 voters, but the cluster has 2"));
+    check(&alone, 3, Some("is about to activate HA"));
     check(&alone.clone().says(1, ObservedState::Stopped), 2, None);
     let one_host = running(Cluster::of_hosts(1).with_vm(1).placed(1, 1), 1, false);
     check(&one_host, 3, None);
     let bound = |fields: &mut VmSpecFields| fields.affinity.hosts = vec![HostName::new("h1").unwrap()];
     let bound = running(Cluster::of_hosts(2).with_vm_of(1, bound).placed(1, 1), 1, false);
-    check(&bound, 3, Some("no other host may run it"));
+    check(&bound, 3, Some("no other host is eligible to run the VM"));
 }
 
 #[test]
@@ -46,7 +46,7 @@ fn what_is_meant_to_stay_is_no_news() {
     let cluster = running(Cluster::of_hosts(2).with_vm_of(1, off).placed(1, 1), 1, false);
     assert_eq!(unprotected(&cluster.view, 3), []);
     let why = why_not(&cluster.view, vm_id(1), 3);
-    assert_eq!(why.as_deref(), Some("its policy is ha = off"));
+    assert_eq!(why.as_deref(), Some("HA is disabled (ha = off)"));
 }
 
 #[test]

@@ -33,7 +33,7 @@ pub(super) fn tell(placed: &Placed<'_>) -> Option<HostAction> {
     if !is_about_disks || !placed.record.value.gives_up_disks() || status.volumes.is_empty() {
         return None;
     }
-    let text = format!("its disks are not removed yet: {}", failure.text);
+    let text = format!("its disks are not deleted yet: {}", failure.text);
     let is_news = |operation: &&Stored<Operation>| {
         operation.value.action() == Some(OperationKind::Delete) && operation.value.step != text
     };

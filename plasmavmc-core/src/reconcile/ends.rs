@@ -35,7 +35,7 @@ pub(super) fn ended(placed: &Placed<'_>, how: Exit, last_words: &str) -> Option<
         placed,
         change,
         OperationState::Done,
-        "it ran, and its guest has powered off",
+        "started, then the guest powered off",
     );
     let change = finish_stops(placed, placed.put_status(change, next));
     Some(placed.write(Why::Report, change))
@@ -61,12 +61,12 @@ pub(super) fn crashed(placed: &Placed<'_>, what: &str, last_words: &str, exit: O
     crashes.push(now_ms);
     let said = match last_words.trim() {
         "" => what.to_owned(),
-        words => format!("{what}; it said: {words}"),
+        words => format!("{what}; output: {words}"),
     };
     match next(placed.record.value.spec().restart, &crashes, now_ms) {
         RestartDecision::At { at_ms } => {
             let pause = seconds(at_ms.saturating_sub(now_ms));
-            let text = format!("started again after a pause of {pause}: {said}");
+            let text = format!("restarting after {pause}: {said}");
             let next = placed.edited(|fields| {
                 over(fields, ObservedState::Starting, exit);
                 fields.crashes_at_ms = crashes;
@@ -100,7 +100,7 @@ pub(super) fn waits(placed: &Placed<'_>, why: &str, text: &str) -> Option<HostAc
 
 fn failed(placed: &Placed<'_>, reason: &str, exit: Option<Exit>, crashes: Vec<u64>) -> Option<HostAction> {
     let reason = match conditions::shortened(reason) {
-        empty if empty.is_empty() => "it could not be started".to_owned(),
+        empty if empty.is_empty() => "failed to start".to_owned(),
         reason => reason,
     };
     let generation = placed.generation().get();
@@ -114,7 +114,7 @@ fn failed(placed: &Placed<'_>, reason: &str, exit: Option<Exit>, crashes: Vec<u6
     let message = after_failure(&reason, &placed.record.value.spec().name);
     let error = Code::FailedPrecondition.error("VM_FAILED", message);
     let state = OperationState::Failed(error);
-    let change = end_starts(placed, placed.guarded(), state, "the VM could not be started");
+    let change = end_starts(placed, placed.guarded(), state, "the VM failed to start");
     let change = placed.put_status(change, next);
     Some(placed.write(Why::Report, change))
 }
@@ -124,9 +124,7 @@ fn finish_stops(placed: &Placed<'_>, change: Transaction) -> Transaction {
     let is_stop = |operation: &&Stored<Operation>| matches!(operation.value.action(), Some(OperationKind::Stop { .. }));
     let stops = placed.operations().filter(is_stop).take(OPERATIONS_AT_ONCE);
     stops.fold(change, |change, operation| {
-        let ended = operation
-            .value
-            .moved(OperationState::Done, "it is stopped", placed.now_ms());
+        let ended = operation.value.moved(OperationState::Done, "stopped", placed.now_ms());
         change.replace_operation(operation, ended)
     })
 }
@@ -136,7 +134,7 @@ fn note_restart(placed: &Placed<'_>, change: Transaction) -> Transaction {
     let Some(operation) = placed.new_start().filter(|operation| !operation.value.is_ended()) else {
         return change;
     };
-    let step = "its process is gone; starting it again";
+    let step = "QEMU exited; starting the VM again";
     let noted = operation.value.moved(OperationState::Running, step, placed.now_ms());
     change.replace_operation(operation, noted)
 }

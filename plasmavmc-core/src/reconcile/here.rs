@@ -348,7 +348,7 @@ impl Here {
             let stored = view.vms.get(&id).cloned().unwrap_or_default();
             let leasing = match &stored.record {
                 Some(record) => ha::leasing(view, host, &record.value, lease.voters),
-                None => Leasing::Not("nothing is stored of it".to_owned()),
+                None => Leasing::Not("the VM has no record".to_owned()),
             };
             let here = HereVm {
                 leasing,

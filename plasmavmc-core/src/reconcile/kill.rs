@@ -43,7 +43,7 @@ fn superseded(case: &Case<'_>, machine: &Machine) -> Option<String> {
     }
     // Even if nothing is stored about the VM: such a QEMU has nothing to lose.
     if machine.qemu == Some(QemuRunState::InMigrate) && !case.vm.stored.is_arriving() {
-        return Some("the migration that it waits for has ended".to_owned());
+        return Some("the incoming migration has ended".to_owned());
     }
     case.vm.stored.record.as_ref()?;
     let placement = case.vm.stored.placement.as_ref()?;
@@ -57,7 +57,7 @@ fn superseded(case: &Case<'_>, machine: &Machine) -> Option<String> {
     }
     if status.value.incarnation < incarnation {
         return Some(format!(
-            "placed anew as incarnation {incarnation} (revision {revision})"
+            "placed again as incarnation {incarnation} (revision {revision})"
         ));
     }
     let claimed = status.value.attempt;

@@ -100,7 +100,7 @@ pub(super) fn end_arrival(placed: &Placed<'_>, change: Transaction) -> Transacti
     let Some(operation) = operations.find(|operation| operation.value.action() == Some(OperationKind::Migrate)) else {
         return change;
     };
-    let step = format!("it runs on {}", placed.case.here.host_name);
+    let step = format!("running on {}", placed.case.here.host_name);
     change.replace_operation(
         operation,
         operation.value.moved(OperationState::Done, step, placed.now_ms()),
@@ -145,10 +145,13 @@ impl<'a> Migrating<'a> {
         }
         let Some(machine) = self.case.machine().filter(|machine| machine.attempt == attempt) else {
             if migration.receiver.is_some() {
-                return self.give_up(&format!("its QEMU on {} is gone", here.host_name));
+                return self.give_up(&format!("QEMU on {} is no longer running", here.host_name));
             }
             if let Some(why) = &local.left_alone {
-                return self.give_up(&format!("something of it is left on {}: {why}", here.host_name));
+                return self.give_up(&format!(
+                    "a leftover process of the VM exists on {}: {why}",
+                    here.host_name
+                ));
             }
             let is_free = self.case.machine().is_none() && local.doing.is_none();
             if !is_free || !self.has_disks() || here.session.is_none() {
@@ -170,7 +173,7 @@ impl<'a> Migrating<'a> {
             return self.give_up(&format!("host {} has lost contact with the cluster", here.host_name));
         }
         let Some(process) = machine.process else {
-            let told = format!("its QEMU on {} has ended. {}", here.host_name, machine.last_words);
+            let told = format!("QEMU on {} exited. {}", here.host_name, machine.last_words);
             return self.give_up(told.trim());
         };
         let receiver = Receiver {
@@ -180,9 +183,9 @@ impl<'a> Migrating<'a> {
         match migration.receiver {
             None if local.receives == Some(attempt) => self.announce(receiver),
             // The earlier process may not have checked and prepared it.
-            None => self.give_up(&format!("the server of {} was restarted", here.host_name)),
+            None => self.give_up(&format!("the server on {} was restarted", here.host_name)),
             Some(known) if known == receiver => Break(None),
-            Some(_) => self.give_up(&format!("its QEMU on {} was replaced", here.host_name)),
+            Some(_) => self.give_up(&format!("QEMU on {} was replaced", here.host_name)),
         }
     }
 
@@ -194,7 +197,7 @@ impl<'a> Migrating<'a> {
         let change =
             expect_sessions(Transaction::new(), &next).expect(Key::Migration(self.case.id), self.record.revision);
         let change = change.put(Entry::Migration(self.case.id, next));
-        let step = format!("sending its memory to {}", self.case.here.host_name);
+        let step = format!("transferring memory to {}", self.case.here.host_name);
         self.write(Why::Migration, self.with_step(change, step))
     }
 
@@ -210,7 +213,7 @@ impl<'a> Migrating<'a> {
         let (local, migration) = (self.case.local, &self.record.value);
         let is_source = |machine: &&Machine| machine.attempt == migration.from.attempt;
         let (Some(machine), Some(operation)) = (placed.living().filter(is_source), self.operation) else {
-            return self.give_up("its QEMU has ended");
+            return self.give_up("QEMU exited on the source host");
         };
         if let Some(why) = self.against(placed, machine) {
             return self.give_up(why);
@@ -221,7 +224,7 @@ impl<'a> Migrating<'a> {
             (Some(Sending::Failed(why)), _) => self.give_up(why),
             (Some(Sending::Sent), Some(receiver)) => match self.commit(placed, receiver) {
                 Some(change) => self.write(Why::HandOver, change),
-                None => self.give_up("its next status is invalid"),
+                None => self.give_up("the new VM status is invalid"),
             },
             (Some(Sending::UnderWay(step)), _) if *step != operation.value.step => {
                 // Not a step of its own: it would push the others out of the history.
@@ -232,7 +235,7 @@ impl<'a> Migrating<'a> {
                 self.write(Why::Migration, placed.guarded().replace_operation(operation, next))
             }
             _ if local.doing == Some(Doing::Send) => Break(None),
-            _ if has_sent(machine) => self.give_up("the server of its host was restarted"),
+            _ if has_sent(machine) => self.give_up("the server on the source host was restarted"),
             (None, Some(_)) if local.doing.is_none() => Break(Some(HostAction::Send { vm, attempt })),
             _ => Continue(()),
         }
@@ -244,10 +247,10 @@ impl<'a> Migrating<'a> {
             .operations()
             .any(|operation| operation.value.is(OperationKind::is_order));
         if !placed.is_wanted_here() || is_ordered || self.case.vm.stored.current_migration().is_none() {
-            return Some("it or its host is being stopped");
+            return Some("the VM or its host is shutting down");
         }
         if self.record.value.receiver.is_some() && !self.has_disks() {
-            return Some("a copy of its disks was lost");
+            return Some("a replica of its disks was lost");
         }
         let wanted = placed.record.value.spec();
         if machine
@@ -255,13 +258,13 @@ impl<'a> Migrating<'a> {
             .as_deref()
             .is_some_and(|runs| !self.was_checked(runs, wanted))
         {
-            return Some("changes of its disks or its TPM are not in effect yet: try again, or restart it first");
+            return Some("the VM has pending disk or TPM changes: try again, or restart it first");
         }
         match machine.observed {
             Observed::Running => None,
-            Observed::Frozen => Some("its host has lost contact with the cluster"),
-            Observed::Unreachable => Some("its QEMU does not answer"),
-            _ => Some("its guest was paused, or has powered off"),
+            Observed::Frozen => Some("the source host has lost contact with the cluster"),
+            Observed::Unreachable => Some("QEMU is not responding"),
+            _ => Some("the guest was paused or powered off"),
         }
     }
 
@@ -302,8 +305,11 @@ impl<'a> Migrating<'a> {
             kind: "migrate".to_owned(),
             vm: Some(id),
             host: Some(to.placement.host),
-            text: format!("migrated live from {}", self.case.here.host_name),
-            evidence: vec![format!("operation {} has sent all memory", self.record.value.operation)],
+            text: format!("live-migrated from {}", self.case.here.host_name),
+            evidence: vec![format!(
+                "operation {} transferred all memory",
+                self.record.value.operation
+            )],
         };
         Some(self.with_step(change, "switching over".to_owned()).because(decision))
     }

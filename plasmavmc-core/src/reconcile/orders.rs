@@ -38,7 +38,7 @@ pub(super) fn write(placed: &Placed<'_>) -> Option<HostAction> {
     match operation.value.state {
         OperationState::Pending => begin(placed, operation),
         OperationState::Running if !placed.is_taken_here(operation) => {
-            let error = Code::Aborted.error("HOST_CHANGED", "the VM was moved to another host meanwhile");
+            let error = Code::Aborted.error("HOST_CHANGED", "the VM was moved to another host during the operation");
             Some(fail(placed, operation, error))
         }
         OperationState::Running => go_on(placed, operation),
@@ -107,7 +107,7 @@ fn next<'a>(placed: &Placed<'a>) -> Option<&'a Stored<Operation>> {
 fn begin(placed: &Placed<'_>, operation: &Stored<Operation>) -> Option<HostAction> {
     let kind = operation.value.action()?;
     if placed.now_ms() >= operation.value.deadline_ms {
-        let error = Code::DeadlineExceeded.error("NOT_BEGUN", format!("the {kind} was not begun in time; try again"));
+        let error = Code::DeadlineExceeded.error("NOT_BEGUN", format!("the {kind} timed out while queued; try again"));
         return Some(fail(placed, operation, error));
     }
     let pulls_plug = kind == OperationKind::Stop { force: true };
@@ -118,7 +118,7 @@ fn begin(placed: &Placed<'_>, operation: &Stored<Operation>) -> Option<HostActio
     // The VM is claimed and has no process: there is nothing to stop, and it must not be started any more.
     let is_idle = placed.case.machine().is_none() && placed.case.local.doing.is_none();
     if matches!(kind, OperationKind::Stop { .. }) && state == VmState::Starting && is_idle {
-        return Some(finish(placed, operation, "it runs nowhere; it stays off"));
+        return Some(finish(placed, operation, "not running; the VM stays stopped"));
     }
     match verdict(kind, state) {
         Verdict::IsSo(step) => Some(finish(placed, operation, step)),
@@ -128,7 +128,7 @@ fn begin(placed: &Placed<'_>, operation: &Stored<Operation>) -> Option<HostActio
             Some(fail(placed, operation, Code::FailedPrecondition.error(reason, message)))
         }
         _ if kind == OperationKind::Resume && room::lacks(placed).is_some() => {
-            let message = format!("{}: make room there first", room::lacks(placed)?);
+            let message = format!("{}: free up space first", room::lacks(placed)?);
             Some(fail(
                 placed,
                 operation,
@@ -147,20 +147,23 @@ fn begin(placed: &Placed<'_>, operation: &Stored<Operation>) -> Option<HostActio
 fn take(placed: &Placed<'_>, operation: &Stored<Operation>) -> Option<HostAction> {
     let kind = operation.value.action()?;
     let step = match kind {
-        OperationKind::Stop { force: true } | OperationKind::Restart { force: true } => "pulling the plug",
+        OperationKind::Stop { force: true } | OperationKind::Restart { force: true } => "forcing power off",
         OperationKind::Stop { .. } | OperationKind::Restart { .. } | OperationKind::Reboot => match agent(placed) {
-            AgentPolicy::None => "asking the guest to power off",
-            _ => "asking the guest's agent",
+            AgentPolicy::None => "requesting guest shutdown",
+            _ => "contacting the guest agent",
         },
-        _ => "under way",
+        _ => "in progress",
     };
     let mut taken = operation.value.moved(OperationState::Running, step, placed.now_ms());
     taken.runner = Some((placed.case.here.host, placed.session().epoch));
     let mut change = placed.guarded().replace_operation(operation, taken);
     let id = operation.value.id;
     let remembers = match kind {
-        OperationKind::Restart { .. } => Some((conditions::RESTARTING, format!("it is restarted (operation {id})"))),
-        OperationKind::Reboot => Some((conditions::REBOOTING, format!("its guest is rebooted (operation {id})"))),
+        OperationKind::Restart { .. } => Some((conditions::RESTARTING, format!("restarting (operation {id})"))),
+        OperationKind::Reboot => Some((
+            conditions::REBOOTING,
+            format!("the guest is rebooting (operation {id})"),
+        )),
         _ => None,
     };
     if let Some((name, text)) = remembers {
@@ -202,11 +205,11 @@ fn go_on(placed: &Placed<'_>, operation: &Stored<Operation>) -> Option<HostActio
         OperationKind::Reboot => started_anew(placed, operation, conditions::REBOOTING),
         _ if is_done => Some(finish(placed, operation, "done")),
         _ if placed.living().is_none() => {
-            let error = Code::Aborted.error("VM_STOPPED", "the VM has stopped meanwhile");
+            let error = Code::Aborted.error("VM_STOPPED", "the VM stopped during the operation");
             Some(fail(placed, operation, error))
         }
         OperationKind::Pause if placed.own_state() == VmState::Paused => Some(finish(placed, operation, "paused")),
-        OperationKind::Resume if placed.own_state() == VmState::Running => Some(finish(placed, operation, "it runs")),
+        OperationKind::Resume if placed.own_state() == VmState::Running => Some(finish(placed, operation, "running")),
         OperationKind::Reset => (local.taken != Some(id)).then(|| fail(placed, operation, nobody_knows(kind))),
         // Orders that can be repeated are carried out again.
         _ => None,
@@ -216,7 +219,7 @@ fn go_on(placed: &Placed<'_>, operation: &Stored<Operation>) -> Option<HostActio
 fn stopped(placed: &Placed<'_>, operation: &Stored<Operation>) -> Option<HostAction> {
     let is_over = placed.living().is_none() && placed.own_state() == VmState::Stopped;
     let is_at_rest = placed.living().is_none() && placed.case.local.doing.is_none();
-    (is_over || is_at_rest).then(|| finish(placed, operation, "it is stopped"))
+    (is_over || is_at_rest).then(|| finish(placed, operation, "stopped"))
 }
 
 /// Handles a restart, or a reboot whose process ended. The status says how far it is.
@@ -224,7 +227,7 @@ fn started_anew(placed: &Placed<'_>, operation: &Stored<Operation>, name: &str) 
     let status = &placed.status()?.value;
     let id = operation.value.id;
     if placed.record.value.power() == PowerWanted::Off {
-        let error = Code::Aborted.error("OVERTAKEN", "the VM was switched off meanwhile");
+        let error = Code::Aborted.error("OVERTAKEN", "the VM was stopped during the operation");
         return Some(fail(placed, operation, error));
     }
     if conditions::has(status, name) {
@@ -233,10 +236,11 @@ fn started_anew(placed: &Placed<'_>, operation: &Stored<Operation>, name: &str) 
         return (is_lost && is_up_to_stay).then(|| fail(placed, operation, nobody_knows(OperationKind::Reboot)));
     }
     let reason = match placed.own_state() {
-        VmState::Failed => "it could not be started again: see the VM's reason",
+        VmState::Failed => "the VM failed to start again: see its status for the reason",
         VmState::Running => return wait_for_agent(placed, operation),
         VmState::Stopped if placed.case.here.departs_by_ms.is_some() => {
-            let message = "its host is being shut down; the VM stays wanted on, and starts where it is placed next";
+            let message = "its host is shutting down; the desired state remains running, and the VM will \
+                 start on the host where it is placed next";
             return Some(fail(placed, operation, Code::Aborted.error("HOST_DEPARTS", message)));
         }
         _ => return None,
@@ -253,9 +257,9 @@ fn wait_for_agent(placed: &Placed<'_>, operation: &Stored<Operation>) -> Option<
         .living()
         .is_some_and(|machine| machine.agent == AgentHealth::Responding);
     if answers || agent(placed) != AgentPolicy::Required {
-        return Some(finish(placed, operation, "it runs again"));
+        return Some(finish(placed, operation, "running again"));
     }
-    let step = "it runs again; waiting for the guest's agent";
+    let step = "running again; waiting for the guest agent";
     if operation.value.step == step {
         return None;
     }
@@ -295,8 +299,13 @@ fn stop_to_restart(placed: &Placed<'_>, operation: &Stored<Operation>) -> Option
     let next = operation
         .value
         .moved(OperationState::Running, "the guest is powering off", placed.now_ms());
-    let marked = placed
-        .edited(|fields| conditions::set(&mut fields.conditions, conditions::GOING_DOWN, "its guest powers off"))?;
+    let marked = placed.edited(|fields| {
+        conditions::set(
+            &mut fields.conditions,
+            conditions::GOING_DOWN,
+            "the guest is powering off",
+        )
+    })?;
     let change = placed.guarded().replace_operation(operation, next);
     Some(Order::Stop {
         gate: Gate::Ask,
@@ -368,20 +377,23 @@ fn too_late(placed: &Placed<'_>, kind: OperationKind) -> OperationError {
     let (reason, message) = match kind {
         OperationKind::Stop { force: false } => (
             "GUEST_DID_NOT_POWER_OFF",
-            "the guest did not power off in time; it may still do so. Look at its console, or use force",
+            "the guest did not power off in time and might still be shutting down. Check its \
+             console, or use force",
         ),
         OperationKind::Restart { .. } | OperationKind::Reboot if runs => (
             "AGENT_SILENT",
-            "the VM runs, and its agent has not answered in time: look at its console",
+            "the VM is running, but its guest agent did not respond in time: check its console",
         ),
-        OperationKind::Restart { .. } => ("NOT_RESTARTED", "the VM was not up again in time; it stays wanted on"),
-        _ => ("NOT_DONE", "it was not done in time; look at the VM, then try again"),
+        OperationKind::Restart { .. } => (
+            "NOT_RESTARTED",
+            "timed out waiting for the VM to start again; the desired state remains running",
+        ),
+        _ => ("NOT_DONE", "the operation timed out; check the VM, then try again"),
     };
     Code::DeadlineExceeded.error(reason, message)
 }
 
 fn nobody_knows(kind: OperationKind) -> OperationError {
-    let message =
-        format!("the server was restarted during the {kind}; whether it was done is not known: look at the VM");
+    let message = format!("the server was restarted during the {kind}; the outcome is unknown: check the VM");
     Code::Aborted.error("SERVER_RESTARTED", message)
 }

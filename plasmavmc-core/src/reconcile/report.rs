@@ -46,7 +46,7 @@ pub(super) fn write(placed: &Placed<'_>) -> Option<HostAction> {
             LaunchFailureKind::Refused => ends::refused(placed, &failure.text),
             LaunchFailureKind::Waits => ends::waits(placed, conditions::WAITING, &failure.text),
             LaunchFailureKind::NoDisks => ends::waits(placed, conditions::NO_DISKS, &failure.text),
-            LaunchFailureKind::Broke => ends::crashed(placed, "QEMU could not be started", &failure.text, None),
+            LaunchFailureKind::Broke => ends::crashed(placed, "QEMU failed to start", &failure.text, None),
         };
     }
     match &status.state {
@@ -132,7 +132,7 @@ fn living(placed: &Placed<'_>, status: &VmStatus, machine: &Machine) -> Option<H
             conditions::set(
                 &mut fields.conditions,
                 conditions::MONITOR_SILENT,
-                "QEMU runs and does not answer",
+                "QEMU is running but not responding",
             );
         }
     })?;
@@ -143,8 +143,8 @@ fn living(placed: &Placed<'_>, status: &VmStatus, machine: &Machine) -> Option<H
     let mut change = placed.guarded();
     if is_up {
         let step = match next.state {
-            ObservedState::Paused { .. } => "its guest is paused",
-            _ => "it runs",
+            ObservedState::Paused { .. } => "paused",
+            _ => "running",
         };
         change = end_starts(placed, change, OperationState::Done, step);
         change = migrate::end_arrival(placed, change);
@@ -166,7 +166,7 @@ fn may_go_down(placed: &Placed<'_>, machine: &Machine) -> bool {
 
 /// A process runs that the server could not take over. Nothing is started beside it, and the status says why.
 fn left_alone(placed: &Placed<'_>, status: &VmStatus, why: &str) -> Option<HostAction> {
-    let text = format!("something of it runs on this host and could not be taken over: {why}");
+    let text = format!("a process of the VM is running on this host and could not be adopted: {why}");
     let next = placed.edited(|fields| conditions::set(&mut fields.conditions, conditions::LEFT_ALONE, text))?;
     if next == *status {
         return None;

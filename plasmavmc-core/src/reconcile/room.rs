@@ -69,7 +69,7 @@ pub(super) fn lacks<'a>(placed: &Placed<'a>) -> Option<&'a str> {
 
 /// The message about a VM that waits for space.
 pub(super) fn told(lack: &str) -> String {
-    format!("it waits for room: {lack}. Make room there, and it goes on by itself")
+    format!("waiting for disk space: {lack}. The VM continues automatically once space is freed")
 }
 
 /// Whether the guest did not execute before either. Then a client may have paused it, and no new mark undoes that.
@@ -86,5 +86,5 @@ fn found_none(placed: &Placed<'_>, machine: &Machine) -> Option<String> {
         .any(|condition| condition.name.as_str() == conditions::DISK_FULL);
     let mut written = placed.record.value.spec().disks.iter().filter(|disk| !disk.read_only);
     let is_in_pools = written.all(|disk| matches!(disk.location, DiskLocation::Volume { .. }));
-    (is_full && is_in_pools).then(|| told(lacks(placed).unwrap_or("a write found none in its pool")))
+    (is_full && is_in_pools).then(|| told(lacks(placed).unwrap_or("a write failed because its pool is full")))
 }

@@ -10,15 +10,15 @@ use crate::transaction::Transaction;
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum NotAccepted {
-    #[error("host {0} has all data of the VM and is in contact: the VM can start there without a loss")]
+    #[error("host {0} is online and has an in-sync replica: the VM can start there without data loss")]
     NothingIsLost(String),
-    #[error("host {0} has no copy of the VM's disks")]
+    #[error("host {0} has no replica of the VM's disks")]
     NoCopy(String),
-    #[error("the copy on host {0} was not complete when it was last written, and cannot be used")]
+    #[error("the replica on host {0} is incomplete and cannot be used")]
     NotComplete(String),
-    #[error("host {0} is not in contact: switch it on, and try again")]
+    #[error("host {0} is offline: power it on and try again")]
     NotInContact(String),
-    #[error("the cluster has no more numbers for changes of this VM")]
+    #[error("a change counter of this VM is exhausted")]
     NoNumber,
 }
 

@@ -102,7 +102,7 @@ fn shared_pool(view: &ClusterView, spec: &VmSpec) -> Option<PoolName> {
 pub fn refusal(view: &ClusterView, spec: &VmSpec) -> Option<String> {
     let pool = shared_pool(view, spec).filter(|_| spec.is_replicated())?;
     Some(format!(
-        "is {}, but hosts share pool {pool}: its VMs fail over with one copy",
+        "is {}, but pool {pool} is shared: its VMs fail over without replication",
         spec.copies
     ))
 }
@@ -140,7 +140,7 @@ pub fn refuse_change(view: &ClusterView, vm: VmId, new: &VmSpec) -> Option<Strin
     let name = &old.name;
     if old.is_replicated() && known.status.is_some() {
         return Some(format!(
-            "are replicated, so the only change they allow is to grow: set the copies of VM {name} to 1, make this \
+            "are replicated and can only be grown: set the copies of VM {name} to 1, make this \
              change, then set them to 2 again. The VM keeps running"
         ));
     }

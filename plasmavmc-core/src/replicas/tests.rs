@@ -487,20 +487,26 @@ fn only_a_running_vm_moves_and_only_to_a_host_that_has_everything() {
 fn people_are_told_what_a_failure_would_cost() {
     let check =
         |cluster: &Cluster, expected: &str| assert_eq!(told(&known(cluster), |ms| format!("{ms} ms")), expected);
-    check(&cluster(None), "protected: h1 and h2 have all data");
+    check(&cluster(None), "protected: in sync on h1 and h2");
     let alone = with_copy(cluster(None), 2, |copy| {
         (copy.state, copy.left_at_ms) = (CopyState::Out, 17)
     });
-    check(&alone, "not protected: only h1 has all data; h2's copy is of 17 ms");
-    check(&fenced(alone, 1), "waits for h1; h2's copy is of 17 ms");
+    check(
+        &alone,
+        "not protected: only h1 is in sync; replica on h2 is out of sync since 17 ms",
+    );
+    check(
+        &fenced(alone, 1),
+        "waiting for h1; replica on h2 is out of sync since 17 ms",
+    );
     let copying = with_copy(cluster(None), 2, |copy| copy.state = CopyState::Copying);
     check(
         &fenced(copying, 1),
-        "waits for h1; h2's copy is not complete and cannot be used",
+        "waiting for h1; replica on h2 is incomplete and cannot be used",
     );
     check(
         &fenced(cluster(None), 1).booted(2),
-        "waits for h1, or starts on h2 as after a power cut in a few minutes",
+        "waiting for h1; otherwise starts on h2 from a crash-consistent replica in a few minutes",
     );
 }
 
@@ -514,9 +520,12 @@ fn an_event_says_when_a_single_host_has_all_data() {
         let changed = Changed::Copies(&vm, Some(before), Some(after));
         events::of(&cluster.view, changed).map(|event| event.text)
     };
-    let alone = "only h1 has all data of VM vm1: it would be lost with this host";
+    let alone = "VM vm1 is not protected: its only in-sync replica is on h1";
     assert_eq!(text(&both, &one).as_deref(), Some(alone));
-    assert_eq!(text(&one, &both).as_deref(), Some("all data of VM vm1 is on h1 and h2"));
+    assert_eq!(
+        text(&one, &both).as_deref(),
+        Some("the replicas of VM vm1 are in sync on h1 and h2")
+    );
     assert_eq!(text(&one, &one), None);
 }
 

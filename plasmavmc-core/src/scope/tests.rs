@@ -73,7 +73,10 @@ fn a_limited_user_is_not_told_the_names_of_other_vms() {
         fields.exposed_ports = vec![ExposedPort { port, guest_port: port }];
     });
     let refused = format!("{:?}", exposed::refusals(&told, &exposing.unwrap(), None));
-    assert!(refused.contains("which VM of-another-user has"), "{refused}");
+    assert!(
+        refused.contains("which is already used by VM of-another-user"),
+        "{refused}"
+    );
 }
 
 fn disk(size_mb: u64) -> Disk {
@@ -110,11 +113,11 @@ fn check(most: [u64; 3], vm: u32, memory_mb: u64, disk_mb: u64, expected: Option
 fn a_quota_counts_what_the_vms_of_the_user_take_and_says_what_is_missing() {
     check([0, 0, 0], 4, 1 << 20, 1 << 20, None);
     check([2, 2048, 8], 4, 1024, 8, None);
-    let refused = "too many VMs for user bob: at most 1, 1 in use, 1 more asked for";
+    let refused = "VM quota exceeded for user bob: limit 1, 1 in use, 1 more requested";
     check([1, 0, 0], 4, 1024, 8, Some(refused));
-    let refused = "too much memory for user bob: at most 2047 MB, 1024 MB in use, 1024 MB more asked for";
+    let refused = "memory quota exceeded for user bob: limit 2047 MB, 1024 MB in use, 1024 MB more requested";
     check([0, 2047, 0], 4, 1024, 8, Some(refused));
-    let refused = "too much disk space for user bob: at most 7 MB, 0 MB in use, 8 MB more asked for";
+    let refused = "disk quota exceeded for user bob: limit 7 MB, 0 MB in use, 8 MB more requested";
     check([0, 0, 7], 4, 1024, 8, Some(refused));
     // A change of a VM that exists needs only the difference.
     check([1, 2048, 8], 1, 2048, 8, None);

@@ -134,7 +134,7 @@ pub fn holds_back(view: &ClusterView, vm: VmId) -> Option<&'static str> {
         None => points
             .sealing
             .is_some_and(is_open)
-            .then_some("its disks are being sealed"),
+            .then_some("a snapshot of its disks is in progress"),
     }
 }
 
@@ -167,7 +167,7 @@ pub fn note_order(
         OperationKind::Start if job.is_some() && job != points.stopped_by => {
             return Err(not_now(
                 "OVERRULED",
-                "somebody has stopped or started it meanwhile".to_owned(),
+                "the VM was stopped or started by another request".to_owned(),
             ));
         }
         OperationKind::Start => None,
@@ -198,7 +198,7 @@ impl<'a> AtHome<'a> {
     pub fn of(view: &'a ClusterView, id: VmId) -> Result<Self, Rejection> {
         let known = view.vms.get(&id);
         let Some((vm, record)) = known.and_then(|vm| Some((vm, vm.record.as_ref()?))) else {
-            return Err(refusal(Code::NotFound, "VM_NOT_FOUND", format!("there is no VM {id}")));
+            return Err(refusal(Code::NotFound, "VM_NOT_FOUND", format!("VM {id} not found")));
         };
         refuse_deleted(&record.value, &[])?;
         let name = &record.value.spec().name;
@@ -209,12 +209,12 @@ impl<'a> AtHome<'a> {
             host: placement.value.host,
         });
         let found = found.filter(|found| !found.disks().is_empty()).ok_or_else(|| {
-            let message = format!("VM {name} has no disk of its own in a pool. Disks are created at the first start");
+            let message = format!("VM {name} has no pool volume of its own. Disks are created at the first start");
             not_now("NO_DISKS", message)
         })?;
         let is_behind = |known: Known<'_>| known.copy(found.host).is_none_or(|copy| copy.state != CopyState::In);
         if Known::of(view, id).is_some_and(is_behind) {
-            let message = format!("the host of VM {name} does not have all its data: check the state of its replicas");
+            let message = format!("the host of VM {name} has no in-sync replica: check the state of its replicas");
             return Err(not_now("DISKS_ELSEWHERE", message).with("vm", name));
         }
         Ok(found)
@@ -251,14 +251,11 @@ impl<'a> AtHome<'a> {
         } else if points.is_some_and(|points| points.value.replacing.is_some()) {
             "its disks are being replaced"
         } else if image_job_of(self.view, self.id()).is_some() {
-            "an image is being made from its disk"
+            "an image is being created from its disk"
         } else {
             return Ok(());
         };
-        let message = format!(
-            "VM {} is busy: {why}. Try again after that",
-            self.record.value.spec().name
-        );
+        let message = format!("VM {} is busy: {why}. Try again later", self.record.value.spec().name);
         Err(refusal(Code::Aborted, "DISKS_BUSY", message))
     }
 
@@ -268,7 +265,8 @@ impl<'a> AtHome<'a> {
         self.check_settled()?;
         if let Some((other, _)) = jobs_of(self.view, self.id()).find(|(_, other)| excludes(work, other)) {
             let message = format!(
-                "VM {name} has a {} under way (operation {}): wait for its end, or cancel it",
+                "VM {name} is busy: {} in progress (operation {}). Wait for it to finish, or \
+                 cancel it",
                 other.task.word(),
                 other.id
             );
@@ -280,7 +278,8 @@ impl<'a> AtHome<'a> {
         let raw = self.disks().into_iter().find(|disk| disk.format == DiskFormat::Raw);
         if let Some(disk) = raw {
             let message = format!(
-                "disk {} of VM {name} is raw, and snapshots and backups need qcow2. A clone of the VM has such disks",
+                "disk {} of VM {name} is raw, but snapshots and backups require qcow2. Clone the \
+                 VM to convert its disks",
                 disk.name
             );
             return Err(not_now("DISK_IS_RAW", message).with("vm", name));
@@ -288,18 +287,19 @@ impl<'a> AtHome<'a> {
         let snapshots = of(self.view, self.id()).snapshots;
         match work {
             DiskWork::Snapshot { snapshot, .. } if snapshots.iter().any(|other| other.name == *snapshot) => {
-                let message = format!("VM {name} has a snapshot {snapshot} already: choose another name");
+                let message = format!("snapshot {snapshot} of VM {name} already exists: choose another name");
                 Err(not_now("SNAPSHOT_EXISTS", message))
             }
             DiskWork::Snapshot { snapshot, .. } if snapshot.as_str() == ReplacedDisks::NAME => {
                 let message = format!(
-                    "the name {snapshot} is for the disks that a restore or revert replaces: choose another one"
+                    "the name {snapshot} is reserved for disks replaced by a restore or revert: \
+                     choose another name"
                 );
                 Err(not_now("SNAPSHOT_EXISTS", message))
             }
             DiskWork::Revert { snapshot } if replaced(self.view, self.id(), snapshot).is_some() => Ok(()),
             DiskWork::Snapshot { .. } if snapshots.len() >= MAX_SNAPSHOTS => {
-                let message = format!("VM {name} has {MAX_SNAPSHOTS} snapshots, which is the limit: delete one");
+                let message = format!("VM {name} has reached the limit of {MAX_SNAPSHOTS} snapshots: delete one");
                 Err(not_now("TOO_MANY_SNAPSHOTS", message))
             }
             DiskWork::Revert { snapshot } => find(self.view, self.id(), snapshot).map(drop),
@@ -409,8 +409,9 @@ pub fn problems(view: &ClusterView) -> BySubject<Problem> {
                 continue;
             };
             let text = format!(
-                "snapshot {} of VM {name} is missing on host {}, and can be used only on the hosts that have it. \
-                 Its last copy is kept, also on a drained host, until you delete the snapshot",
+                "snapshot {} of VM {name} is missing on host {}, and can be used only on the \
+                 hosts that have it. Its last replica is kept, even on a drained host, until you \
+                 delete the snapshot",
                 snapshot.name,
                 view.host_name(*lacking)
             );
@@ -445,7 +446,8 @@ pub fn why_space_stays(view: &ClusterView, vm: VmId, index: usize) -> Option<Str
         > 1
     {
         return Some(format!(
-            "snapshot {} needs its data: the space is freed when that is deleted, within a day at the latest",
+            "snapshot {} still uses its data: the space is freed when that snapshot is deleted, \
+             within a day",
             ReplacedDisks::NAME
         ));
     }
@@ -458,7 +460,7 @@ pub fn find(view: &ClusterView, vm: VmId, name: &ShortName) -> Result<(usize, Sn
     let mut snapshots = of(view, vm).snapshots.into_iter().enumerate();
     snapshots.find(|(_, snapshot)| snapshot.name == *name).ok_or_else(|| {
         let vm = view.vm_name(vm);
-        let message = format!("VM {vm} has no snapshot {name}");
+        let message = format!("snapshot {name} of VM {vm} not found");
         refusal(Code::NotFound, "SNAPSHOT_NOT_FOUND", message).with("vm", vm)
     })
 }

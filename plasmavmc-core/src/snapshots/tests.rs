@@ -237,7 +237,7 @@ fn deleting_a_snapshot_says_why_its_space_is_not_freed() {
         points.replaced = Some(replaced_with(vec![snapshot(6, false)]));
     });
     let why = |cluster: &Cluster, index| why_space_stays(&cluster.view, vm_id(1), index);
-    assert!(why(&running, 0).unwrap().contains("snapshot undo needs its data"));
+    assert!(why(&running, 0).unwrap().contains("snapshot undo still uses its data"));
     assert_eq!([why(&running, 1), why(&running, 2)], [None, None]);
     let off = running.off(1).says(1, ObservedState::Stopped);
     assert_eq!(why(&off, 1), None);

@@ -15,13 +15,13 @@ fn placed() -> Cluster {
 
 #[test]
 fn what_its_host_says_is_shown_while_the_host_is_heard() {
-    check(&placed(), VmState::Pending, "placed on h1, which has not taken it yet");
+    check(&placed(), VmState::Pending, "placed on h1, waiting for the host");
     check(&placed().says(1, ObservedState::Running), VmState::Running, "");
     let cause = PauseCause::IoError;
     check(
         &placed().says(1, ObservedState::Paused { cause }),
         VmState::Paused,
-        "a disk answered",
+        "disk I/O error",
     );
     let reason = "no disk".to_owned();
     check(
@@ -38,7 +38,7 @@ fn a_silent_host_makes_its_vms_unknown() {
     check(
         &cluster.silent(1, 12_000),
         VmState::Unknown,
-        "host h1 last heard of 12 s ago; it was running then",
+        "host h1 last seen 12 s ago; last known state: running",
     );
     let leased = placed().says_of(1, |fields| {
         fields.leased = true;
@@ -85,7 +85,7 @@ fn a_vm_that_waits_for_a_host_says_why() {
     let mut forgotten = cluster.clone();
     forgotten.view.operations.remove(&operation_id(1));
     check(&forgotten, VmState::Pending, "not placed yet");
-    check(&cluster.off(1), VmState::Stopped, "has not been started yet");
+    check(&cluster.off(1), VmState::Stopped, "not started yet");
 }
 
 #[test]

@@ -61,7 +61,7 @@ impl Images {
                         known.remove(&place.name);
                     }
                     Err(error) if known.insert(place.name.clone()) => {
-                        tracing::warn!(place = %place.name, %error, "images that nobody needs stay there for now");
+                        tracing::warn!(place = %place.name, %error, "failed to remove unused images");
                     }
                     Err(_) => {}
                 }
@@ -140,7 +140,7 @@ fn clean(directory: &Path, unused: &BTreeSet<ShortName>, is_late: &CancellationT
             break;
         }
         failpoint::CLEAN.around_blocking(|| remove(image))?;
-        tracing::info!(file = %image.display(), "a dropped image was removed");
+        tracing::info!(file = %image.display(), "removed the file of a deleted image");
     }
     Ok(())
 }

@@ -37,15 +37,15 @@ const QUEUE: usize = 8;
 /// Why a VM has to wait for an image.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CopyError {
-    #[error("copies {image} from host {host}: {}", percent(*.progress))]
+    #[error("copying {image} from host {host}: {}", percent(*.progress))]
     UnderWay {
         image: String,
         host: String,
         progress: Progress,
     },
     #[error(
-        "image {image} is made from a disk of this VM, which starts after that: {}. Cancel operation {job} to start \
-         it now",
+        "image {image} is being created from a disk of this VM, which will start afterwards: {}. \
+         Cancel operation {job} to start the VM now",
         percent(*.progress)
     )]
     Read {
@@ -53,7 +53,10 @@ pub enum CopyError {
         job: OperationId,
         progress: Progress,
     },
-    #[error("{image} is on no host that can be reached: {why}. Start the host that has it, or pull the image again")]
+    #[error(
+        "{image} is not available from any reachable host: {why}. Start the host that has the \
+         image, or pull it again"
+    )]
     Nowhere { image: String, why: String },
     #[error("{0}")]
     Busy(&'static str),
@@ -61,7 +64,7 @@ pub enum CopyError {
 
 fn percent(progress: Progress) -> String {
     match progress.total_bytes {
-        0 => "begins".to_owned(),
+        0 => "starting".to_owned(),
         total => format!("{} %", progress.done_bytes.saturating_mul(100) / total),
     }
 }
@@ -116,7 +119,7 @@ impl Images {
         let (images, pool, volume, path) = (self.clone(), pool.clone(), volume.clone(), path.to_owned());
         self.0.tasks.spawn(task::boxed(async move {
             let outcome = tokio::select! {
-                () = images.0.stop.cancelled() => Err("this server stops".to_owned()),
+                () = images.0.stop.cancelled() => Err("the server is shutting down".to_owned()),
                 copied = images.copy(&pool, &volume, &path, &sender) => copied,
             };
             images.0.copies.lock().remove(&path);
@@ -186,7 +189,7 @@ impl Images {
             Some(volume) => self.open(&volume).await,
             None => None,
         };
-        let (mut file, file_bytes) = opened.ok_or_else(|| Status::not_found("it does not have the image"))?;
+        let (mut file, file_bytes) = opened.ok_or_else(|| Status::not_found("image not found"))?;
         let (sender, pieces) = mpsc::channel(QUEUE);
         spawn_blocking(move || {
             let mut buffer = vec![0; PIECE_BYTES];
@@ -253,14 +256,15 @@ async fn write(
     let mut hash = blake3::Hasher::new();
     loop {
         let piece = timeout(SILENCE, pieces.message()).await;
-        let piece = piece.map_err(|_| "it stopped sending".to_owned())?;
+        let piece = piece.map_err(|_| "the transfer stalled".to_owned())?;
         let Some(FetchImageResponse { file_bytes, data }) = piece.map_err(|status| status.message().to_owned())? else {
             break;
         };
         if file_bytes > room_bytes {
             let (needed, room) = (file_bytes >> 20, room_bytes >> 20);
             return Err(format!(
-                "the image has {needed} MiB, and there is room for {room} MiB: free some space first"
+                "the image requires {needed} MiB, but only {room} MiB are available: free some \
+                 space first"
             ));
         }
         hash.update(&data);
@@ -275,12 +279,12 @@ async fn write(
     file.sync_all().await.map_err(failed)?;
     match ImageDigest::new(*hash.finalize().as_bytes()).volume() == *volume {
         true => protect(partial).await.map_err(failed),
-        false => Err("what it sent is damaged".to_owned()),
+        false => Err("the received image is corrupt".to_owned()),
     }
 }
 
 fn unwritten(file: &Path, error: io::Error) -> String {
-    format!("{} cannot be written: {error}", file.display())
+    format!("cannot write {}: {error}", file.display())
 }
 
 #[cfg(test)]
@@ -297,7 +301,10 @@ mod tests {
                 total_bytes,
             },
         };
-        assert_eq!(error(1, 3).to_string(), "copies image debian-12 from host h2: 33 %");
-        assert_eq!(error(0, 0).to_string(), "copies image debian-12 from host h2: begins");
+        assert_eq!(error(1, 3).to_string(), "copying image debian-12 from host h2: 33 %");
+        assert_eq!(
+            error(0, 0).to_string(),
+            "copying image debian-12 from host h2: starting"
+        );
     }
 }

@@ -38,7 +38,7 @@ impl Images {
         pull: &Pull,
         original: &Original,
     ) -> Result<String, PullError> {
-        running.reporter.step("reads the disk", 0);
+        running.reporter.step("reading the disk", 0);
         let (directory, _) = self.room(&pull.pool).await?;
         let (pools, disk) = (Arc::clone(&self.0.pools), original.clone());
         let places = tokio::task::spawn_blocking(move || pools.place(disk.vm, &disk.spec, &disk.made));

@@ -124,15 +124,18 @@ impl Source {
 
 #[derive(Debug, thiserror::Error)]
 pub enum PullError {
-    #[error("there is no pool {0}, or its host cannot be reached")]
+    #[error("pool {0} not found, or its host is unreachable")]
     NoPool(PoolName),
     #[error(transparent)]
     Pool(#[from] PoolError),
-    #[error("image {0} is being pulled or created right now: wait for the end of that, or cancel it")]
+    #[error(
+        "image {0} is already being pulled or created: wait for that operation to finish, or \
+         cancel it"
+    )]
     UnderWay(ImageName),
-    #[error("there is another image {0} already: choose another name, or replace the image")]
+    #[error("a different image named {0} already exists: choose another name, or replace the image")]
     Taken(ImageName),
-    #[error("{0}: try again when it answers, or name another pool")]
+    #[error("{0}: try again when the storage responds, or specify another pool")]
     Silent(#[from] Silence),
     #[error(transparent)]
     Fetch(#[from] FetchError),
@@ -140,13 +143,13 @@ pub enum PullError {
     Import(#[from] ImportError),
     #[error(transparent)]
     Disk(#[from] Refused),
-    #[error("the file cannot be written to {}", path.display())]
+    #[error("cannot write the file to {}", path.display())]
     File { path: PathBuf, source: std::io::Error },
-    #[error("the file has {found} bytes so far, but {expected} were announced: send it again")]
+    #[error("received {found} bytes, expected {expected}: upload the file again")]
     Size { expected: u64, found: u64 },
-    #[error("the file has checksum {found}, not {expected}: it is damaged, or another file")]
+    #[error("the file has checksum {found}, expected {expected}: it is corrupt or the wrong file")]
     Checksum { expected: Checksum, found: Checksum },
-    #[error("its record cannot be written")]
+    #[error("cannot store the image record")]
     Store(#[from] StoreError),
     #[error(transparent)]
     Operation(#[from] OperationError),
@@ -311,7 +314,7 @@ impl Images {
             Source::Disk { original, .. } => return self.read_disk(running, pull, original).await,
             Source::Url(wanted) => self.obtain(pull, wanted.clone(), &running.reporter).await?,
         };
-        running.reporter.step("checks and converts it", 0);
+        running.reporter.step("verifying and converting", 0);
         let naming = self.0.files.lock().await;
         let (directory, _) = self.room(&pull.pool).await?;
         let pool = Pool {
@@ -342,7 +345,7 @@ impl Images {
         running.commit::<PullError>(announce).await?;
         let image = pull.image(failpoint::IMPORT.around(converted.publish()).await?, published);
         running
-            .complete(format!("image {} is there", image.name), |view| {
+            .complete(format!("image {} is ready", image.name), |view| {
                 put_image(view, Transaction::new(), pull, &image)
             })
             .await
@@ -350,7 +353,7 @@ impl Images {
 
     /// Downloads a file into the pool. Returns its path, and the publisher's checksum.
     async fn obtain(&self, pull: &Pull, wanted: Download, report: &Reporter) -> Result<(PathBuf, String), PullError> {
-        report.step("downloads it", 0);
+        report.step("downloading", 0);
         let turn = Turn::take(self, &pull.image).await;
         let (directory, room_bytes) = self.room(&pull.pool).await?;
         let path = directory.join(self.partial(pull.image.as_str()));

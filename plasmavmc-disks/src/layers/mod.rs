@@ -52,17 +52,23 @@ use plasmavmc_store::{Cache, Transaction};
 pub enum DisksError {
     #[error("{}", .0.message)]
     Rejected(Rejection),
-    #[error("the VM starts, stops or moves right now: try again in a moment")]
+    #[error("the VM is starting, stopping or migrating: try again in a moment")]
     Unsteady,
-    #[error("host {here} does not have this snapshot of disk {disk}: the list of snapshots shows which hosts have it")]
+    #[error(
+        "host {here} does not have this snapshot of disk {disk}: the snapshot list shows which \
+         hosts have it"
+    )]
     NoLayer { here: String, disk: String },
-    #[error("the disks before the last restore or revert are on host {0}: migrate the VM there, and try again")]
+    #[error(
+        "the disks from before the last restore or revert are on host {0}: migrate the VM to that \
+         host and try again"
+    )]
     ReplacedElsewhere(String),
     #[error("pool {0} {1}")]
     NoRoom(PoolName, String),
-    #[error("{} exists: delete that volume, or choose another name for the VM", .0.display())]
+    #[error("{} already exists: delete that volume, or choose another name for the VM", .0.display())]
     Exists(PathBuf),
-    #[error("there is no disk {0}")]
+    #[error("disk {0} not found")]
     NoDisk(String),
     #[error("{0}")]
     Peer(String),
@@ -84,7 +90,7 @@ pub enum DisksError {
     Qmp(#[from] QmpError),
     #[error(transparent)]
     Store(#[from] StoreError),
-    #[error("the files of the disks cannot be read or written")]
+    #[error("cannot read or write the disk files")]
     Io(#[from] io::Error),
 }
 

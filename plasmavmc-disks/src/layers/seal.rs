@@ -240,7 +240,7 @@ impl Disks {
             let call = |mut server: peers::Server| async move { server.seal_replica(request).await };
             let answer = peers::ask(&self.tls, address, REPLICA_WITHIN, call).await;
             answer
-                .inspect_err(|status| tracing::warn!(vm, %host, why = status.message(), "a replica gets no snapshot"))
+                .inspect_err(|status| tracing::warn!(vm, %host, why = status.message(), "failed to take the snapshot on a replica"))
                 .is_ok()
         });
         !replicas.is_empty() && join_all(asks).await.into_iter().all(|is_sealed| is_sealed)

@@ -51,7 +51,13 @@ impl Disks {
         if let Some(machine) = self.machine(vm) {
             self.settle(&machine).await?;
         }
-        let gives_way = || DisksError::Peer("its host needs the disks, or the other one does not read".to_owned());
+        let gives_way = || {
+            DisksError::Peer(
+                "the source host needs the disks for another operation, or the destination host \
+             stopped reading"
+                    .to_owned(),
+            )
+        };
         let disks: Vec<&Disk> = own_disks(&spec).collect();
         for disk in disks {
             for layer in place.layers(disk).await?.split_off(1).into_iter().rev() {
@@ -79,7 +85,7 @@ pub async fn fetch(
     (vm, disks): (VmId, &[Disk]),
     placed: &Placed,
 ) -> Result<(), DisksError> {
-    let peer = |status: Status| DisksError::Peer(format!("its snapshots were not copied: {}", status.message()));
+    let peer = |status: Status| DisksError::Peer(format!("failed to copy the snapshots: {}", status.message()));
     let request = LayersRequest { vm: vm.to_string() };
     let call = |mut server: peers::Server| async move { server.fetch_layers(request).await };
     let mut pieces = peers::ask(tls, owner, PIECE_WITHIN, call).await.map_err(peer)?;
@@ -88,7 +94,7 @@ pub async fn fetch(
             .await
             .unwrap_or(Ok(None))
             .map_err(peer)?;
-        piece.ok_or_else(|| peer(Status::unavailable("the transfer broke off")))
+        piece.ok_or_else(|| peer(Status::unavailable("the transfer was interrupted")))
     };
     let mut piece = next().await?;
     while !piece.disk.is_empty() {
@@ -134,7 +140,7 @@ async fn put_below(qemu_img: &QemuImg, volume: &Path, tags: &[String]) -> Result
     let (has_same_image, size_bytes) = on_disk(look).await?;
     let (overlay, volume) = (layers::beside(volume, OVERLAY, newest), volume.to_owned());
     if !has_same_image {
-        tracing::warn!(file = %volume.display(), "it gets no snapshots: its image has another path on this host");
+        tracing::warn!(file = %volume.display(), "snapshots not copied: the base image has a different path on this host");
         return Ok(on_disk(move || layers::remove_unused(&volume)).await?);
     }
     qemu_img

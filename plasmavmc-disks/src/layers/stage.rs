@@ -283,7 +283,7 @@ impl Disks {
                 Ok::<_, DisksError>(on_disk(move || staged.iter().try_for_each(|(path, _)| remove(path))).await?)
             };
             if let Err(error) = swept.await {
-                tracing::debug!(error = %chain(&error), "files of ended jobs are removed later");
+                tracing::debug!(error = %chain(&error), "cleanup of finished operations postponed");
             }
         }
     }

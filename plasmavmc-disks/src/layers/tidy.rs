@@ -93,7 +93,7 @@ impl Disks {
         }
         let is_due = self.cache().read(|view| self.replacing(view, vm).is_some());
         if is_due && let Err(error) = self.finish_replacement(vm).await {
-            tracing::warn!(%vm, error = %chain(&error), "its disks are not replaced yet");
+            tracing::warn!(%vm, error = %chain(&error), "disk replacement is still pending");
             tokio::time::sleep(RETRY_AFTER).await;
         }
         Some(vm)
@@ -123,7 +123,7 @@ impl Disks {
                     Err(error) => (LOOK_EVERY, Some(chain(error))),
                 };
                 if let Err(error) = self.report(vm, problem).await {
-                    tracing::debug!(%vm, error = %chain(&error), "the state of its layers is reported later");
+                    tracing::debug!(%vm, error = %chain(&error), "layer status report postponed");
                     pause = RETRY_AFTER;
                 }
                 looks.insert(vm, (seen, Instant::now() + pause));
@@ -303,7 +303,7 @@ impl Tidying<'_> {
         let needed_mb = (needed_bytes + needed_bytes / 4) >> 20;
         Err(DisksError::NoRoom(
             volume.pool,
-            format!("needs {needed_mb} MiB of free space for that"),
+            format!("needs {needed_mb} MiB of free space to merge layers"),
         ))
     }
 

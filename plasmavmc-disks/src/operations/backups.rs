@@ -24,7 +24,7 @@ pub async fn write(job: &DiskJob, vm: VmId, target: &ShortName, plan: Option<&Sh
     let last = backend
         .cache
         .read(|view| snapshots::of(view, vm).backups.remove(target)?.last);
-    job.step("seals its disks", 0);
+    job.step("taking a snapshot", 0);
     // A plan may find a VM that has just been started. If it takes longer, the seal says so.
     let _ = timeout(
         STEADY_WITHIN,
@@ -35,7 +35,7 @@ pub async fn write(job: &DiskJob, vm: VmId, target: &ShortName, plan: Option<&Sh
     let mut files = disks.small_files(vm, &sealed.spec).await?;
     files.extend(backend.cache.read(|view| settings::files(view, vm, &sealed.spec))?);
     let new = describe(vm, &sealed, plan, last.as_ref());
-    job.step(format!("opens target {target}"), 0);
+    job.step(format!("opening backup target {target}"), 0);
     // A backup must not rely on data that pruning is about to delete.
     backend.catch_up().await?;
     backend
@@ -50,7 +50,7 @@ pub async fn write(job: &DiskJob, vm: VmId, target: &ShortName, plan: Option<&Sh
     };
     let readers = disks.read(&sealed, since).await?;
     let read_bytes = readers.iter().map(|(_, reader, _)| reader.left_bytes()).sum();
-    job.step(format!("sends its disks to {target}"), read_bytes);
+    job.step(format!("uploading disks to {target}"), read_bytes);
     for (name, data) in files {
         writer.send(&Frame::File(name), &data).await.map_err(repository_error)?;
     }
@@ -115,9 +115,11 @@ fn summary(backup: &Backup, read_bytes: u64, sealed: &Sealed, problem: String) -
         .disks
         .iter()
         .filter(|disk| !sealed.disks.contains_key(disk.name.as_str()));
-    told.extend(others.map(|disk| format!("disk {} is left out", disk.name)));
+    told.extend(others.map(|disk| format!("disk {} is not included", disk.name)));
     if !problem.is_empty() {
-        told.push(format!("it may not be restorable, because of the target: {problem}"));
+        told.push(format!(
+            "the backup might not be restorable because the target has a problem: {problem}"
+        ));
     }
     told.join("; ")
 }
@@ -157,7 +159,7 @@ async fn expire(job: &DiskJob, vm: VmId, target: &ShortName, plan: Option<&Short
     let Some((repository, request)) = wanted else {
         return Ok(());
     };
-    job.step("deletes the backups that its plan no longer keeps", 0);
+    job.step("deleting expired backups", 0);
     let expired = async {
         Worker::start(&repository, request)
             .await
@@ -167,7 +169,7 @@ async fn expire(job: &DiskJob, vm: VmId, target: &ShortName, plan: Option<&Short
             .map_err(repository_error)
     };
     expired.await.map_err(|error| {
-        let message = format!("the backup was made, but older ones were not deleted: {error}");
+        let message = format!("the backup was created, but deleting expired backups failed: {error}");
         refused(plasmavmc_core::code::Code::FailedPrecondition, "NOT_EXPIRED", message)
     })
 }

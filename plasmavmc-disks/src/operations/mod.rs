@@ -116,7 +116,7 @@ pub async fn schedule(backend: Backend) {
         ticks.tick().await;
         for (vm, job) in backend.cache.read(|view| left_off(view, backend.host)) {
             if let Err(error) = restore::start_again(backend, vm, job).await {
-                tracing::debug!(%vm, %error, "it is not started again yet");
+                tracing::debug!(%vm, %error, "VM restart is still pending");
             }
         }
         // What is not deleted in time becomes a problem in the status.
@@ -124,18 +124,18 @@ pub async fn schedule(backend: Backend) {
         if backend.cache.read(expire).is_some()
             && let Err(error) = backend.change(|view| Ok(expire(view))).await
         {
-            tracing::debug!(%error, "replaced disks are kept a little longer");
+            tracing::debug!(%error, "removal of replaced disks postponed");
         }
         // Whatever keeps backups from beginning shows when they are overdue.
         if let Err(error) = follow_plans(backend).await {
-            tracing::debug!(%error, "a planned job has not begun");
+            tracing::debug!(%error, "failed to start a scheduled operation");
         }
         for vm in backend
             .cache
             .read(|view| plans::expired_vms(view, backend.host, wall_ms()))
         {
             if let Err(error) = order(backend, vm, OperationKind::Delete, None).await {
-                tracing::debug!(%vm, %error, "a temporary VM is not deleted yet");
+                tracing::debug!(%vm, %error, "deletion of a temporary VM postponed");
             }
         }
     }

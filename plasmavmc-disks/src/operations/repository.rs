@@ -12,24 +12,34 @@ use super::{DiskJob, repository_error};
 
 pub async fn maintain(job: &DiskJob, target: &ShortName, work: RepositoryWork) -> Result<String, ApiError> {
     let (request, step, done, word) = match work {
-        RepositoryWork::Prune => (Request::Prune, "frees space", "its space is freed", "its pruning"),
+        RepositoryWork::Prune => (
+            Request::Prune,
+            "pruning unused data",
+            "unused data pruned",
+            "its pruning",
+        ),
         RepositoryWork::Check { reads_data } => {
             let (done, word) = match reads_data {
-                true => ("it has no errors", "its "),
-                false => ("its lists have no errors; the data was not read", "its check"),
+                true => ("no errors found", "its "),
+                false => ("no errors found in the metadata; the data was not read", "its check"),
             };
-            (Request::Check { reads_data }, "checks it", done, word)
+            (Request::Check { reads_data }, "checking the repository", done, word)
         }
         RepositoryWork::WeeklyCheck => {
             let (part, parts) = (backups::part_to_check(wall_ms()), backups::CHECK_PARTS);
-            let done = "its lists, and the part of its data that was read, have no errors";
-            (Request::CheckPart { part, parts }, "checks it", done, "its check")
+            let done = "no errors found in the metadata or the sampled data";
+            (
+                Request::CheckPart { part, parts },
+                "checking the repository",
+                done,
+                "its check",
+            )
         }
     };
     job.step(step, 0);
     job.backend().catch_up().await?;
     if work == RepositoryWork::Prune && job.backend().cache.read(|view| backups::is_written(view, target)) {
-        return Ok("it is put off, because a backup has begun".to_owned());
+        return Ok("postponed because a backup is in progress".to_owned());
     }
     Worker::start(&repository(job.backend(), target)?, request)
         .await

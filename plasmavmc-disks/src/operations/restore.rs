@@ -49,7 +49,7 @@ async fn open(backend: &Backend, target: &ShortName, id: &str) -> Result<(Worker
 async fn delete_predecessor(backend: &Backend, old: VmId) -> Result<(), ApiError> {
     backend.catch_up().await?;
     if let (host, true) = backend.cache.read(|view| host_of(view, old)) {
-        let message = format!("host {host} has come back during the restore, so its VM stays as it is");
+        let message = format!("host {host} came back online during the restore, so its VM was left unchanged");
         return Err(refused(Code::FailedPrecondition, "HOST_ALIVE", message));
     }
     let deletion = Order {
@@ -66,7 +66,7 @@ async fn stage(job: &DiskJob, (mut reader, saved): (Worker, &Saved), vm: (VmId, 
     let is_saved = |disk: &Disk| saved.sizes.contains_key(disk.name.as_str());
     let mut staging: Staging = job.disks.stage(vm, job.id, is_saved, saved.backup.data_bytes).await?;
     job.step(
-        format!("reads backup {}", &saved.backup.id[..SHORT_ID]),
+        format!("reading backup {}", &saved.backup.id[..SHORT_ID]),
         saved.backup.data_bytes,
     );
     let mut disk = String::new();
@@ -80,7 +80,7 @@ async fn stage(job: &DiskJob, (mut reader, saved): (Worker, &Saved), vm: (VmId, 
             (Frame::Done, _) => return Ok(staging.finish(saved.files.clone()).await?),
             (other, _) => {
                 return Err(repository_error(BackupError::Worker(format!(
-                    "{other:?} was not expected"
+                    "unexpected message {other:?}"
                 ))));
             }
         }
@@ -98,7 +98,7 @@ pub async fn in_place(job: &DiskJob, vm: VmId, target: &ShortName, backup: &str)
     let newer = spec
         .written_disks()
         .filter(|disk| !saved.sizes.contains_key(disk.name.as_str()));
-    let newer = newer.map(|disk| format!("disk {} is not in the backup, and stays as it is", disk.name));
+    let newer = newer.map(|disk| format!("disk {} is not in the backup and was left unchanged", disk.name));
     Ok(std::iter::once(started).chain(newer).collect::<Vec<_>>().join("; "))
 }
 
@@ -109,7 +109,7 @@ pub async fn replace_disks(
     vm: VmId,
     snapshots: impl Fn(&ClusterView) -> Result<Vec<Snapshot>, ApiError> + Send + Sync + 'static,
 ) -> Result<String, ApiError> {
-    job.step("replaces its disks", 0);
+    job.step("replacing disks", 0);
     let id = job.id;
     // The VM must not stay off, and a job that has replaced the disks must not count as cancelled.
     job.running.finish_anyway();
@@ -139,8 +139,8 @@ pub async fn replace_disks(
         match is_noted {
             true => replaced
                 .and(start_again(backend, vm, id).await)
-                .map(|()| "the VM starts again"),
-            false => replaced.map(|()| "the VM stays off"),
+                .map(|()| "the VM is restarting"),
+            false => replaced.map(|()| "the VM remains stopped"),
         }
     });
     let started = replaces
@@ -148,7 +148,7 @@ pub async fn replace_disks(
         .map_err(|stopped| ApiError::Internal(stopped.to_string()))??;
     let name = job.backend().cache.read(|view| view.vm_name(vm));
     Ok(format!(
-        "{started}; for a day, reverting {name} to the snapshot {} brings back the disks that it had",
+        "{started}; to undo this within a day, revert {name} to snapshot {}",
         ReplacedDisks::NAME
     ))
 }
@@ -237,7 +237,15 @@ pub async fn anew(
     let predecessor = succeeds.then(|| job.backend().cache.read(|view| Predecessor::of(view, saved.backup.vm)));
     let new = NewVm::new(vm, purpose).after(predecessor.as_ref());
     let mut told = recreate(job, (reader, &saved), new, start).await?;
-    told.insert(0, if start { "the VM starts" } else { "the VM stays off" }.to_owned());
+    told.insert(
+        0,
+        if start {
+            "the VM is starting"
+        } else {
+            "the VM remains stopped"
+        }
+        .to_owned(),
+    );
     Ok(told.join("; "))
 }
 
@@ -250,7 +258,7 @@ pub async fn temporary(
     let mut told = recreate(job, (reader, &saved), NewVm::new(vm, Purpose::Open), true).await?;
     told.insert(
         0,
-        "the VM starts without a network, and is deleted after a day".to_owned(),
+        "the VM is starting without a network and will be deleted after a day".to_owned(),
     );
     Ok(told.join("; "))
 }
@@ -263,13 +271,13 @@ pub async fn test(job: &DiskJob, vm: VmId, target: &ShortName) -> Result<String,
     let (reader, saved) = open(backend, target, &last.id).await?;
     if settings::record_in(&saved)?.spec().agent == AgentPolicy::None {
         return Err(failed(
-            "the VM has no guest agent, which would show that it boots".to_owned(),
+            "the VM has no guest agent, which is required to verify that it boots".to_owned(),
         ));
     }
     let copy = VmId::from_uuid(job.id.as_uuid());
     let name = VmName::new(format!("backup-test-{}", &snapshots::tag(job.id)[..SHORT_ID]))?;
     recreate(job, (reader, &saved), NewVm::new((copy, &name), Purpose::Test), true).await?;
-    job.step(format!("boots it as VM {name}, without a network"), 0);
+    job.step(format!("booting the backup as VM {name} without a network"), 0);
     let outcome = |view: &ClusterView| {
         let Some(known) = view.vms.get(&copy) else {
             return Some(Err(failed(format!("VM {name} was deleted"))));
@@ -277,13 +285,13 @@ pub async fn test(job: &DiskJob, vm: VmId, target: &ShortName) -> Result<String,
         let (spec, status) = (known.record.as_ref()?.value.spec(), &known.status.as_ref()?.value);
         match (&status.state, &spec.ready_when) {
             (ObservedState::Failed { reason }, _) => Some(Err(failed(reason.clone()))),
-            (_, Some(_)) => status.ready_since_ms.map(|_| Ok("it became ready")),
-            (_, None) => (status.agent == AgentHealth::Responding).then_some(Ok("its guest agent answered")),
+            (_, Some(_)) => status.ready_since_ms.map(|_| Ok("the readiness check passed")),
+            (_, None) => (status.agent == AgentHealth::Responding).then_some(Ok("the guest agent responded")),
         }
     };
     let late = || {
         failed(format!(
-            "its guest agent did not answer, or it was not ready, within {} s",
+            "timed out after {} s waiting for the guest agent or the readiness check",
             BOOTS_WITHIN.as_secs()
         ))
     };

@@ -9,7 +9,7 @@ use super::DiskJob;
 use super::restore::replace_disks;
 
 pub async fn take(job: &DiskJob, vm: VmId, name: &ShortName, description: &str) -> Result<String, ApiError> {
-    job.step("seals its disks", 0);
+    job.step("taking a snapshot", 0);
     let sealed = job.disks.seal(vm, job.id, true).await?;
     let snapshot = Snapshot {
         name: name.clone(),
@@ -39,7 +39,7 @@ pub async fn take(job: &DiskJob, vm: VmId, name: &ShortName, description: &str) 
         .spec
         .written_disks()
         .filter(|disk| !sealed.disks.contains_key(disk.name.as_str()));
-    told.extend(others.map(|disk| format!("disk {} is left out", disk.name)));
+    told.extend(others.map(|disk| format!("disk {} is not included", disk.name)));
     Ok(told.join("; "))
 }
 
@@ -60,6 +60,6 @@ pub async fn revert(job: &DiskJob, vm: VmId, name: &ShortName) -> Result<String,
     let started = replace_disks(job, vm, up_to_it).await?;
     let newer = newer
         .iter()
-        .map(|disk| format!("disk {disk} is newer than the snapshot, and stays as it is"));
+        .map(|disk| format!("disk {disk} is newer than the snapshot and was left unchanged"));
     Ok(std::iter::once(started).chain(newer).collect::<Vec<_>>().join("; "))
 }

@@ -84,7 +84,7 @@ async fn receive(
         .spec()
         .clone();
     let mut staging = job.disks.stage((vm, &spec), job.id, |_| true, 0).await?;
-    job.step("receives its disks", 0);
+    job.step("receiving disks", 0);
     let (mut message, mut files, mut received_bytes) = (first.clone(), BTreeMap::new(), 0);
     loop {
         if let Some(DiskData { disk, offset, data }) = &message.data {
@@ -159,7 +159,7 @@ async fn send(job: &DiskJob, vm: VmId, answers: &Answers<ExportVmResponse>) -> R
         ..ExportVmResponse::default()
     };
     answer(answers, first).await?;
-    job.step("sends its disks", data_bytes);
+    job.step("sending disks", data_bytes);
     for (disk, mut reader, _) in readers {
         while let Some((start, block)) = reader.next().await.map_err(DisksError::from)? {
             for (offset, piece) in (start..).step_by(PIECE_BYTES).zip(block.chunks(PIECE_BYTES)) {

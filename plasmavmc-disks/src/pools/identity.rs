@@ -34,14 +34,15 @@ struct Identity {
 /// Why a pool counts as absent.
 #[derive(Debug, thiserror::Error)]
 pub enum PoolError {
-    #[error("pool {pool} is not set up on this host")]
+    #[error("pool {pool} is not configured on this host")]
     Unknown { pool: PoolName },
-    #[error("pool {pool} is not there: {} does not exist", directory.display())]
+    #[error("pool {pool} is unavailable: {} does not exist", directory.display())]
     NoDirectory { pool: PoolName, directory: PathBuf },
     #[error(
-        "pool {pool} is not there: {} {}. Is it mounted? If it is to be this directory from now on, remove {}",
+        "pool {pool} is unavailable: {} {}. Check that it is mounted. To use this directory as \
+         the pool from now on, remove {}",
         directory.display(),
-        found.map_or_else(|| "is not marked as a pool".to_owned(), |found| format!("is another pool ({found})")),
+        found.map_or_else(|| "is not marked as a pool".to_owned(), |found| format!("belongs to a different pool ({found})")),
         memory.display()
     )]
     Another {
@@ -50,7 +51,7 @@ pub enum PoolError {
         found: Option<PoolId>,
         memory: PathBuf,
     },
-    #[error("pool {pool} is not there: cannot look at {}", path.display())]
+    #[error("pool {pool} is unavailable: cannot access {}", path.display())]
     Io {
         pool: PoolName,
         path: PathBuf,
@@ -206,7 +207,7 @@ mod tests {
         let id = memory.settle(&pool, &mounted).unwrap();
         assert_eq!(memory.settle(&pool, &mounted).unwrap(), id);
         assert_eq!(memory.check(&pool, &mounted).unwrap(), Some(id));
-        says(&bare, "is not marked as a pool. Is it mounted?");
+        says(&bare, "is not marked as a pool. Check that it is mounted");
         assert!(memory.settle(&pool, &bare).is_err());
         assert_eq!(fs::read_dir(&bare).unwrap().count(), 0);
 
@@ -222,7 +223,7 @@ mod tests {
                 .check(&pool, &mounted)
                 .unwrap_err()
                 .to_string()
-                .contains("is another pool")
+                .contains("belongs to a different pool")
         );
         assert!(newcomer.check(&pool, &other).is_ok());
     }

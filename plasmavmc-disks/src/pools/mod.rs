@@ -75,7 +75,7 @@ impl Pools {
             if let Some(id) = told.get(name).filter(|_| pool.is_shared)
                 && let Err(error) = self.memory.learn(name, *id)
             {
-                tracing::warn!(pool = %name, %error, "which pool it is cannot be remembered");
+                tracing::warn!(pool = %name, %error, "failed to record the pool ID");
             }
             let looked = match shared.contains(name) {
                 true => self.memory.settle(name, &pool.directory).map(Some),
@@ -132,7 +132,7 @@ impl Pools {
         let pools: BTreeSet<&PoolName> = volumes.iter().map(|volume| &volume.pool).collect();
         for name in pools {
             let Ok(pool) = self.find(name) else {
-                tracing::warn!(pool = %name, %vm, "the disks of a deleted VM stay: this host does not have their pool");
+                tracing::warn!(pool = %name, %vm, "cannot remove the disks of a deleted VM: pool not found on this host");
                 continue;
             };
             self.memory.check(name, &pool.directory)?;
@@ -179,7 +179,7 @@ impl Pools {
     pub fn sweep(&self, vm: VmId) {
         for (name, pool) in &self.pools {
             if let Err(error) = remove_all(&pool.directory, vm) {
-                tracing::debug!(pool = %name, %vm, %error, "nothing of a deleted VM is looked for");
+                tracing::debug!(pool = %name, %vm, %error, "skipping the pool in the cleanup of a deleted VM");
             }
         }
     }

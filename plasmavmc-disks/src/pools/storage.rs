@@ -44,7 +44,7 @@ pub struct Place {
 
 /// A place that does not answer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{name} has not answered since {}", humantime::format_rfc3339_seconds(*.since))]
+#[error("{name} has not responded since {}", humantime::format_rfc3339_seconds(*.since))]
 pub struct Silence {
     name: String,
     since: SystemTime,
@@ -185,7 +185,7 @@ impl Storage {
 /// The directories that hold the files of a VM on this host.
 pub fn below(spec: &VmSpec, pools: &Pools) -> Vec<Place> {
     let images = spec.locations().filter_map(|location| match location {
-        DiskLocation::Volume { pool, .. } => Some((pools.directory(pool)?.to_owned(), format!("its pool {pool}"))),
+        DiskLocation::Volume { pool, .. } => Some((pools.directory(pool)?.to_owned(), format!("pool {pool}"))),
         DiskLocation::File { path } => in_directory(path),
     });
     let boot = spec.direct_boot.iter();
@@ -227,7 +227,9 @@ mod tests {
         let begun = Instant::now();
         let silence = storage.falls_silent(&nas).await;
         assert!(
-            silence.to_string().starts_with("its pool nas has not answered since 2"),
+            silence
+                .to_string()
+                .starts_with("its pool nas has not responded since 2"),
             "{silence}"
         );
         assert!(begun.elapsed() < ANSWERS_WITHIN * 2);

@@ -209,7 +209,7 @@ impl Files {
         for path in &self.paths {
             if tokio::fs::try_exists(path).await? {
                 let aside = replica::put_aside(path).await?;
-                tracing::warn!(file = %aside.display(), "a disk may have data that its VM no longer has, and is kept aside");
+                tracing::warn!(file = %aside.display(), "moved a disk aside: it might contain data that the VM no longer has");
             }
         }
         self.forget_name().await
@@ -277,7 +277,7 @@ impl Files {
             user,
             ..StorageDaemon::default()
         };
-        let gone = || KeeperError::Peer("the VM's host no longer waits for the replica".to_owned());
+        let gone = || KeeperError::Peer("the VM's host cancelled the request for the replica".to_owned());
         let answer = async |message| request.answers.send(Ok(message)).await.map_err(|_| gone());
         let disks = request.disks(&self.spec);
         for disk in &disks {
@@ -360,7 +360,7 @@ pub(super) async fn watch_for_stalls(parts: Arc<Parts>) {
             Ok(watch.look(is_ours).map(|()| watch)?)
         });
         watch = looked.await.unwrap_or_else(|error| {
-            tracing::warn!(%error, "a replica whose disk hangs is noticed later");
+            tracing::warn!(%error, "detection of a stalled replica disk will be delayed");
             StallWatch::default()
         });
     }

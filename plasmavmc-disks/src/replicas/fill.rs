@@ -65,7 +65,7 @@ pub(super) fn name_of(copy: &Copy) -> Option<ReplicaName> {
 
 pub(super) fn address_of(view: &ClusterView, host: HostId) -> Result<&Address, KeeperError> {
     let found = peers::hosts(view).find(|(id, ..)| *id == host);
-    let (.., address) = found.ok_or_else(|| KeeperError::Peer("it has left the cluster".to_owned()))?;
+    let (.., address) = found.ok_or_else(|| KeeperError::Peer("the host has left the cluster".to_owned()))?;
     Ok(address)
 }
 
@@ -102,7 +102,7 @@ impl Fill {
             ..*copy
         });
         let (Some(copy), Some(name)) = (copy, copy.as_ref().and_then(name_of)) else {
-            return Err(KeeperError::Peer("it has no copy".to_owned()));
+            return Err(KeeperError::Peer("the host has no replica".to_owned()));
         };
         Ok(Self {
             parts: Arc::clone(parts),
@@ -150,7 +150,7 @@ impl Fill {
             if lacks == Lacks::Everything {
                 self.copies.first_copy(&self.name, limit_mb).await?;
                 if self.has_layers().await? {
-                    return Err(KeeperError::Peer("the disks were sealed meanwhile".to_owned()));
+                    return Err(KeeperError::Peer("a snapshot was taken during the sync".to_owned()));
                 }
             }
             Ok(self.copies.catch_up(&self.name, limit_mb).await?)
@@ -170,7 +170,7 @@ impl Fill {
             };
             let differences = own.differences(&theirs);
             let differing_mb = differences.iter().map(|part| part.end - part.start).sum::<u64>() >> 20;
-            tracing::info!(vm = %self.vm, %disk, differing_mb, "compared with its replica");
+            tracing::info!(vm = %self.vm, %disk, differing_mb, "compared the disk with its replica");
             self.copies.mark(&self.copy.id.to_string(), disk, &differences).await?;
         }
         Ok(self.copies.attach(&replica).await?)
@@ -207,7 +207,7 @@ impl Fill {
         let mut parted = Parted::new();
         let addresses = loop {
             let answer = timeout(within, answers.message()).await.unwrap_or(Ok(None))?;
-            let answer = answer.ok_or_else(|| KeeperError::Peer("it has not opened its copy".to_owned()))?;
+            let answer = answer.ok_or_else(|| KeeperError::Peer("the host did not open its replica".to_owned()))?;
             if !answer.addresses.is_empty() {
                 break answer.addresses;
             }

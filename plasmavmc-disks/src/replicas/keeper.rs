@@ -107,7 +107,7 @@ impl Keeper {
         if self.exports.is_none_or(|exports| !exports.is_empty())
             && let Err(error) = files::close_all(&self.parts, |vm| vm == self.vm).await
         {
-            tracing::warn!(vm = %self.vm, error = %chain(&error), "the program of a replica stays");
+            tracing::warn!(vm = %self.vm, error = %chain(&error), "failed to stop the storage daemon of a replica");
         }
     }
 
@@ -115,7 +115,7 @@ impl Keeper {
     async fn failed(&mut self, error: &KeeperError, failures: u32) -> Duration {
         let problem = chain(error);
         if failures == 1 && !matches!(error, KeeperError::Write(WriteError::Raced)) || failures == TOLD_AFTER {
-            tracing::warn!(vm = %self.vm, problem, "a step with the copies of its disks has failed");
+            tracing::warn!(vm = %self.vm, problem, "replication step failed");
         }
         if failures >= TOLD_AFTER {
             self.refuse(&problem);
@@ -134,7 +134,7 @@ impl Keeper {
         let write = self.parts.cache.read(|view| {
             let vm = view.vms.get(&self.vm).filter(|vm| vm.concerns(self.parts.host))?;
             let record = vm.migration.as_ref()?;
-            let why = format!("the copies of its disks: {why}");
+            let why = format!("disk replication: {why}");
             Some(migration::give_up(
                 self.vm,
                 record,
@@ -217,7 +217,7 @@ impl Keeper {
             return self.with_files(action, &known, found.files).await;
         }
         if known.owner() != self.parts.host || known.is_deleted() {
-            self.refuse("it has no such copy, or its files are missing");
+            self.refuse("the host has no such replica, or its files are missing");
             return Ok(false);
         }
         match machine {
@@ -254,7 +254,7 @@ impl Keeper {
         if known.copy(self.parts.host).is_some_and(is_trusted) {
             for pool in spec.own_pools() {
                 if self.stamps.check(&pool).await? == PoolDisk::Replaced {
-                    tracing::warn!(vm = %self.vm, %pool, "the pool was restored or replaced: this copy is given up");
+                    tracing::warn!(vm = %self.vm, %pool, "the pool was restored or replaced: discarding this replica");
                     found.disk = PoolDisk::Replaced;
                 }
             }
@@ -356,7 +356,7 @@ impl Keeper {
         let name = known.copy(self.parts.host).and_then(name_of);
         let open = self.opening.as_ref().filter(|open| open.export == number);
         let (Some(open), Some(name), Some(spec)) = (open, name, known.spec()) else {
-            self.refuse("this export is no longer wanted");
+            self.refuse("this export is no longer needed");
             return Ok(false);
         };
         self.exports = None;
@@ -415,7 +415,7 @@ impl Keeper {
                 self.let_start(true);
             }
             _ if mine.is_some() && !facts.has_disks => {
-                self.refuse("their files on this host are missing. Is the right file system mounted?");
+                self.refuse("the disk files are missing on this host. Is the correct file system mounted?");
                 return Ok(false);
             }
             _ => {

@@ -74,17 +74,20 @@ enum KeeperError {
     Pool(#[from] PoolError),
     #[error(transparent)]
     Files(#[from] StorageError),
-    #[error("the disks cannot be read or written")]
+    #[error("cannot read or write the disks")]
     Io(#[from] io::Error),
-    #[error("this host has no session")]
+    #[error("this host is not connected to the cluster")]
     NoSession,
-    #[error("pool {0} is the same directory as on another host: declare it as shared, and use one copy")]
+    #[error(
+        "pool {0} is the same directory as on another host: declare it as shared, and do not \
+         replicate its disks"
+    )]
     SamePool(PoolName),
-    #[error("pool {0} was restored from a backup, or replaced: its copies are given up first")]
+    #[error("pool {0} was restored from a backup or replaced: waiting for its replicas to be discarded")]
     Restored(PoolName),
     #[error("pool {0} {1}")]
     NoRoom(PoolName, String),
-    #[error("its QEMU was not started for a replica: restart the VM once")]
+    #[error("the VM was started without replication support: restart the VM once")]
     NeedsRestart,
     #[error("{0}")]
     Peer(String),
@@ -230,7 +233,7 @@ impl Keepers {
         self.spawn(async move {
             let is_needed = |vm| keepers.parts.cache.read(|view| keepers.is_needed(view, vm));
             if let Err(error) = files::close_all(&keepers.parts, |vm| !is_needed(vm)).await {
-                tracing::warn!(error = %chain(&error), "the program of a replica stays");
+                tracing::warn!(error = %chain(&error), "failed to stop the storage daemon of a replica");
             }
         });
     }
@@ -250,7 +253,7 @@ impl Keepers {
         let parts = Arc::clone(&self.parts);
         self.spawn(async move {
             if let Err(error) = files::close_all(&parts, |vm| short.contains(&vm)).await {
-                tracing::warn!(error = %chain(&error), "the program of a replica stays");
+                tracing::warn!(error = %chain(&error), "failed to stop the storage daemon of a replica");
             }
         });
     }
@@ -295,7 +298,7 @@ impl Keepers {
         let problems: Vec<(VmId, String)> = self.handles.lock().iter().filter_map(problem).collect();
         let told = |(vm, problem)| {
             let name = self.parts.cache.read(|view| view.vm_name(vm));
-            format!("the copies of VM {name}: {problem}")
+            format!("replication of VM {name}: {problem}")
         };
         problems.into_iter().map(told).collect()
     }
@@ -312,7 +315,7 @@ impl Keepers {
             answered.await.ok()
         };
         let answer = timeout(READY_WITHIN, asked).await.ok().flatten();
-        let answer = answer.unwrap_or_else(|| Err("they are not ready yet".to_owned()));
+        let answer = answer.unwrap_or_else(|| Err("the replicas are not ready yet".to_owned()));
         answer.map_err(StorageError::Copies)
     }
 
@@ -348,9 +351,7 @@ impl Keepers {
     /// The copy that the files of a VM on this host are. If their pool was restored, it counts as known from now on, so
     /// that they are not given up again once an operator has accepted them.
     pub async fn find(&self, vm: &str) -> Result<Option<CopiesEpoch>, Status> {
-        let vm: VmId = vm
-            .parse()
-            .map_err(|_| Status::invalid_argument("the id of the VM is malformed"))?;
+        let vm: VmId = vm.parse().map_err(|_| Status::invalid_argument("invalid VM ID"))?;
         let spec = self.parts.cache.read(|view| Known::of(view, vm)?.spec().cloned());
         let Some(spec) = spec else { return Ok(None) };
         let found = async {
@@ -368,12 +369,12 @@ impl Keepers {
         request: OpenReplicaRequest,
     ) -> Result<mpsc::Receiver<Result<OpenReplicaResponse, Status>>, Status> {
         let (Ok(vm), Ok(key)) = (request.vm.parse(), request.key.try_into()) else {
-            return Err(Status::invalid_argument("the id of the VM or the key is malformed"));
+            return Err(Status::invalid_argument("invalid VM ID or key"));
         };
         let reached = self.parts.cache.reached(request.revision, SEEN_WITHIN).await;
         reached.map_err(|error| Status::unavailable(chain(&error)))?;
         if !self.parts.cache.read(|view| self.is_needed(view, vm)) {
-            return Err(Status::not_found("it has no copy"));
+            return Err(Status::not_found("the host has no replica"));
         }
         let (answers, answered) = mpsc::channel(QUEUE);
         let open = Open {
@@ -385,7 +386,7 @@ impl Keepers {
             answers,
         };
         let sent = self.handle(vm).requests.try_send(Request::Open(open));
-        sent.map_err(|_| Status::unavailable("it is busy with this copy"))?;
+        sent.map_err(|_| Status::unavailable("the replica is busy"))?;
         Ok(answered)
     }
 }

@@ -227,7 +227,7 @@ impl Running {
         let (vm, lost) = (self.machine.key().vm, self.copies.until_lost(&name, self.patience));
         let watch = Some(Awaited::spawn(&self.shared, async move {
             let why = lost.await;
-            tracing::warn!(%vm, %host, why, "a replica is lost");
+            tracing::warn!(%vm, %host, why, "replica lost");
             why
         }));
         self.members.insert(host, Member { name, watch });
@@ -269,7 +269,11 @@ impl Running {
             Ok(()) => None,
             Err(error @ (MachineError::Busy { .. } | MachineError::NotNow { .. })) => return Err(error.into()),
             Err(error) => {
-                let why = format!("disk {} grows only at the next start: {}", disk.name, chain(&error));
+                let why = format!(
+                    "disk {} cannot be resized until the next start: {}",
+                    disk.name,
+                    chain(&error)
+                );
                 Some((disk.clone(), why))
             }
         };
@@ -338,8 +342,8 @@ impl Running {
 
     /// The copy on this host could not join.
     pub fn postpone(&mut self, host: HostId, host_name: &str, why: &str) {
-        let text = format!("the one on host {host_name} cannot be brought up to date: {why}");
-        tracing::warn!(vm = %self.machine.key().vm, "a copy: {text}");
+        let text = format!("the replica on host {host_name} cannot sync: {why}");
+        tracing::warn!(vm = %self.machine.key().vm, "replication: {text}");
         let [first, longest] = JOIN_AGAIN;
         let pause = self
             .failures
@@ -363,7 +367,7 @@ impl Running {
             Some(_) if full => Lacks::Unknown,
             Some(_) => Lacks::Marked,
         };
-        tracing::info!(vm = %known.vm, host = %to, ?lacks, "a replica is brought up to date");
+        tracing::info!(vm = %known.vm, host = %to, ?lacks, "syncing a replica");
         let (step, name, patience) = (JoinStep::Copying, fill.name.clone(), self.patience);
         let filled = async move { fill.run(lacks, patience).await.map_err(|error| chain(&error)) };
         self.end_join(None);
@@ -418,7 +422,7 @@ impl Running {
             Action::Finish(host) => self.finish(host).await,
             Action::Flush(_) => self.flush_joined().await,
             Action::Continue => self.go_on(known).await,
-            _ => Err(KeeperError::Peer(format!("this version cannot carry out {action:?}"))),
+            _ => Err(KeeperError::Peer(format!("this version does not support {action:?}"))),
         };
         done.map_err(|error| self.torn(error))
     }
@@ -433,7 +437,7 @@ impl Running {
     /// Adds a replica that is equal, before the guest's first instruction.
     async fn attach(&mut self, known: &Known<'_>, host: HostId) -> Result<(), KeeperError> {
         let Some((copy, name)) = known.copy(host).and_then(|copy| Some((copy, name_of(copy)?))) else {
-            return Err(KeeperError::Peer("it has no copy".to_owned()));
+            return Err(KeeperError::Peer("the host has no replica".to_owned()));
         };
         let staying = self.names();
         let member = Member {
@@ -449,7 +453,8 @@ impl Running {
             (copy.export, known.view.revision),
         )?;
         let attached = timeout(ATTACH_WITHIN, fill.attach()).await;
-        attached.map_err(|_| KeeperError::Peer("a replica does not answer: the VM starts without it".to_owned()))??;
+        attached
+            .map_err(|_| KeeperError::Peer("a replica is not responding: starting the VM without it".to_owned()))??;
         self.add_member(host, name.clone());
         Ok(self.copies.join(&name, &staying).await?)
     }

@@ -41,7 +41,7 @@ impl Stamps {
             sleep(RAISE_EVERY).await;
             for pool in self.parts.cache.read(|view| self.pools_with(view, |_| true)) {
                 if let Err(error) = self.raise(&pool).await {
-                    tracing::debug!(%pool, error = %chain(&error), "the stamp of a pool is not raised");
+                    tracing::debug!(%pool, error = %chain(&error), "failed to update the pool stamp");
                 }
             }
         }

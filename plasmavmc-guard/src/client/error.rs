@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::wire::{Answer, Refusal};
 
 #[derive(Debug, thiserror::Error)]
-#[error("no guard answers in {}: start one", .directory.display())]
+#[error("cannot connect to the guard in {}: start the guard", .directory.display())]
 pub struct ConnectError {
     pub directory: PathBuf,
     #[source]
@@ -20,15 +20,15 @@ pub enum CallError {
     #[error(transparent)]
     Refused(Refusal),
     /// The order never reached the guard.
-    #[error("the order was not sent to the guard")]
+    #[error("failed to send the request to the guard")]
     NotSent(#[source] io::Error),
     /// The connection broke. The order may have been carried out: connect again and list.
-    #[error("the connection to the guard broke before it answered; connect again and ask what it holds")]
+    #[error("lost the connection to the guard before it responded; reconnect and list its processes")]
     Unanswered,
     /// As above, but the connection still works. A late answer is discarded.
-    #[error("the guard did not answer within {after:?}; ask what it holds before repeating the order")]
+    #[error("the guard did not respond within {after:?}; list its processes before retrying")]
     TimedOut { after: Duration },
-    #[error("the guard answered something else than it was asked: {answer}")]
+    #[error("unexpected response from the guard: {answer}")]
     Strange { answer: String },
 }
 
@@ -56,9 +56,9 @@ pub enum EnsureError {
         #[source]
         source: io::Error,
     },
-    #[error("no guard could be started: {output}")]
+    #[error("failed to start the guard: {output}")]
     NotStarted { output: String },
-    #[error("no guard could be started within {after:?}")]
+    #[error("starting the guard timed out after {after:?}")]
     TimedOut { after: Duration },
     #[error(transparent)]
     Connect(#[from] ConnectError),

@@ -56,12 +56,17 @@ pub fn adopt(boot_id: &str) -> io::Result<Adopted> {
         match record.and_then(|record| take_over(record, boot_id)) {
             Ok(mut child) if adopted.children.len() < MOST_CHILDREN => {
                 hold_still(&mut child);
-                say(&format!("adopts VM {} (pid {})", child.record.key.vm, child.record.pid));
+                say(&format!(
+                    "adopted VM {} (pid {})",
+                    child.record.key.vm, child.record.pid
+                ));
                 adopted.children.insert(child.record.key.vm, child);
             }
-            Ok(_) => say(&format!("does not adopt {name}: it holds {MOST_CHILDREN} children")),
+            Ok(_) => say(&format!(
+                "cannot adopt {name}: limit of {MOST_CHILDREN} processes reached"
+            )),
             Err(reason) => {
-                say(&format!("drops the record {name}: {reason}"));
+                say(&format!("discarding record {name}: {reason}"));
                 records::remove_named(&name)?;
                 let record = name;
                 adopted.stale.push(Stale { record, key, reason });
@@ -81,7 +86,7 @@ fn take_over(record: Record, boot_id: &str) -> Result<Child, String> {
         reason
     };
     let state = match &record.exit {
-        _ if record.boot_id != boot_id => return Err("it is of another boot".to_owned()),
+        _ if record.boot_id != boot_id => return Err("left over from a previous boot".to_owned()),
         Some(_) => State::Exited,
         None => State::Adopted {
             pidfd: hold(&record).map_err(dropped)?,
@@ -121,9 +126,7 @@ fn let_go_on(child: &mut Child) {
     }
     if let Err(errno) = child.go_on() {
         let vm = child.record.key.vm;
-        say(&format!(
-            "VM {vm}, which is not leased, could not be let go on: {errno}"
-        ));
+        say(&format!("failed to resume non-HA VM {vm}: {errno}"));
     }
     // This guard did not start the child, and no sentinel watches it, so nothing will stop it next time.
     child.record.lease_order = 0;
@@ -133,20 +136,20 @@ fn let_go_on(child: &mut Child) {
 /// Returns a pidfd of the record's process, if the pid still belongs to that process.
 fn hold(record: &Record) -> Result<OwnedFd, String> {
     let raw = record.pid;
-    let pid = Pid::from_raw(raw).ok_or_else(|| format!("{raw} is no pid"))?;
-    let pidfd = pidfd_open(pid, PidfdFlags::empty()).map_err(|errno| format!("pid {raw} is gone: {errno}"))?;
-    let start_ticks = identity::start_ticks(raw).map_err(|error| format!("pid {raw} is gone: {error}"))?;
+    let pid = Pid::from_raw(raw).ok_or_else(|| format!("invalid pid {raw}"))?;
+    let pidfd = pidfd_open(pid, PidfdFlags::empty()).map_err(|errno| format!("pid {raw} not found: {errno}"))?;
+    let start_ticks = identity::start_ticks(raw).map_err(|error| format!("pid {raw} not found: {error}"))?;
     if start_ticks != record.start_ticks {
         return Err(format!(
-            "pid {raw} is another process: it started at tick {start_ticks}, not {}",
+            "pid {raw} was reused: the process started at tick {start_ticks}, not {}",
             record.start_ticks
         ));
     }
     match command_line(raw, record.key.vm, &pidfd) {
         Ok(Look::NamesVm | Look::StillEmpty) => Ok(pidfd),
-        Ok(Look::Other) => Err(format!("pid {raw} does not name the VM on its command line")),
-        Ok(Look::Ended) => Err(format!("pid {raw} has ended")),
-        Err(error) => Err(format!("pid {raw} is gone: {error}")),
+        Ok(Look::Other) => Err(format!("pid {raw} does not have the VM ID on its command line")),
+        Ok(Look::Ended) => Err(format!("pid {raw} has exited")),
+        Err(error) => Err(format!("pid {raw} not found: {error}")),
     }
 }
 

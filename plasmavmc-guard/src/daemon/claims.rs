@@ -170,7 +170,7 @@ impl Guard {
                 self.readers.running.insert(vm, reader);
             }
             // Logged once for each child. Otherwise a host that has run out of processes would fill the log.
-            Err(error) if times == 0 => say(&format!("the claims of VM {vm} are not read: {error}")),
+            Err(error) if times == 0 => say(&format!("failed to read the claims of VM {vm}: {error}")),
             Err(_) => {}
         }
         let (at_ms, times) = (now_ms, times.wrapping_add(1));
@@ -230,12 +230,13 @@ impl Guard {
             Ok(()) => {
                 child.superseded = true;
                 say(&format!(
-                    "kills VM {} (pid {}): it is frozen at incarnation {own}, and there is a claim of {claimed}",
+                    "killing VM {} (pid {}): frozen at incarnation {own}, superseded by a claim \
+                     for incarnation {claimed}",
                     key.vm, child.record.pid
                 ));
             }
             // The next reader will lead to another attempt.
-            Err(errno) => say(&format!("VM {} could not be killed: {errno}", key.vm)),
+            Err(errno) => say(&format!("failed to kill VM {}: {errno}", key.vm)),
         }
     }
 }

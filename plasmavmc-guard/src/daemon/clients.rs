@@ -99,7 +99,7 @@ impl Clients {
                     self.insert(socket, false);
                 }
                 Err(refusal) => {
-                    say(&format!("a client was turned away: {refusal}"));
+                    say(&format!("rejected a client: {refusal}"));
                     turn_away(&socket, refusal);
                 }
             }
@@ -108,7 +108,7 @@ impl Clients {
 
     fn admit(&self, socket: &OwnedFd) -> Result<(), Refusal> {
         let peer = rustix::net::sockopt::socket_peercred(socket).map_err(|errno| Refusal::Failed {
-            problem: format!("the credentials of the peer: {errno}"),
+            problem: format!("cannot read peer credentials: {errno}"),
         })?;
         let own = rustix::process::geteuid();
         if !peer.uid.is_root() && peer.uid != own {
@@ -151,9 +151,7 @@ impl Clients {
                 Err(error) => in_full(&error),
             },
         };
-        say(&format!(
-            "a client was dropped for a packet that is no order: {problem}"
-        ));
+        say(&format!("disconnected a client after an invalid request: {problem}"));
         turn_away(&client.socket, Refusal::Unreadable { problem });
         self.connected.remove(&id);
         Incoming::Nothing
@@ -171,7 +169,7 @@ impl Clients {
         match packet {
             Ok(packet) => self.send(asker.client, packet, descriptor),
             // Not even the refusal could be encoded. The client must not wait for it.
-            Err(_) => self.drop_client(asker.client, "its answer cannot be written"),
+            Err(_) => self.drop_client(asker.client, "failed to encode the response"),
         }
     }
 
@@ -216,7 +214,7 @@ impl Clients {
             return;
         };
         if client.waiting.len() >= MOST_WAITING {
-            self.drop_client(id, "it does not take what it is sent");
+            self.drop_client(id, "too many unread messages");
             return;
         }
         client.waiting.push_back(Outgoing { packet, descriptor });
@@ -224,7 +222,7 @@ impl Clients {
     }
 
     fn drop_client(&mut self, id: ClientId, reason: &str) {
-        say(&format!("a client was dropped: {reason}"));
+        say(&format!("disconnected a client: {reason}"));
         self.connected.remove(&id);
     }
 }

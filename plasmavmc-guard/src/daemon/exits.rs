@@ -34,7 +34,7 @@ impl Guard {
         child.state = State::Exited;
         // So that the next guard still knows the exit. Without the record, that guard reports the child as stale.
         if let Err(error) = records::write(&child.record) {
-            say(&format!("the exit of VM {vm} could not be recorded: {error}"));
+            say(&format!("failed to record the exit of VM {vm}: {error}"));
         }
         let held = child.held();
         self.clients.publish(&Event::Exited(held));
@@ -81,7 +81,7 @@ impl Guard {
         }
         if let State::Ending { refusal, asker, .. } = child.state {
             if let Err(error) = records::remove(vm) {
-                say(&format!("the record of VM {vm} could not be removed: {error}"));
+                say(&format!("failed to remove the record of VM {vm}: {error}"));
             }
             if let Some(asker) = asker {
                 self.clients.answer(asker, Answer::Refused(refusal), None);

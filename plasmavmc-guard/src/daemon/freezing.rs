@@ -77,7 +77,7 @@ impl Guard {
         }
         if !frozen.is_empty() {
             self.next_tick_ms = now_ms.saturating_add(TICK_MS);
-            say(&format!("the lease is over: {} children are frozen", frozen.len()));
+            say(&format!("lease expired: {} VMs frozen", frozen.len()));
         }
     }
 
@@ -101,8 +101,10 @@ impl Guard {
     pub(super) fn extend_lease(&mut self, epoch: Epoch, until_ms: u64) -> Result<(), Refusal> {
         let ahead_ms = until_ms.saturating_sub(now_ms());
         if ahead_ms > LONGEST_LEASE_MS {
-            let problem =
-                format!("a lease of {ahead_ms} ms is longer than {LONGEST_LEASE_MS} ms: which clock is it of?");
+            let problem = format!(
+                "a lease of {ahead_ms} ms exceeds the maximum of {LONGEST_LEASE_MS} ms: check \
+                     the clock source"
+            );
             let problems = vec![problem];
             return Err(Refusal::Invalid { problems });
         }
@@ -168,10 +170,7 @@ impl Guard {
 pub(super) fn stop(child: &Child) {
     if let Err(errno) = child.stop() {
         let vm = child.record.key.vm;
-        say(&format!(
-            "VM {vm} could not be stopped (pid {}): {errno}",
-            child.record.pid
-        ));
+        say(&format!("failed to freeze VM {vm} (pid {}): {errno}", child.record.pid));
     }
 }
 
@@ -180,7 +179,7 @@ pub(super) fn freeze_cgroup(child: &Child) {
     if let Some(mark) = &child.record.cgroup
         && let Err(error) = cgroup::set_frozen(mark, true)
     {
-        say(&format!("the cgroup {} could not be frozen: {error}", mark.directory));
+        say(&format!("failed to freeze cgroup {}: {error}", mark.directory));
     }
 }
 
@@ -188,6 +187,6 @@ pub(super) fn freeze_cgroup(child: &Child) {
 pub(super) fn record(child: &Child) {
     if let Err(error) = records::write(&child.record) {
         let vm = child.record.key.vm;
-        say(&format!("whether VM {vm} is frozen could not be recorded: {error}"));
+        say(&format!("failed to record the freeze state of VM {vm}: {error}"));
     }
 }

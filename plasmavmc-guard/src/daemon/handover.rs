@@ -132,7 +132,7 @@ fn hand(child: &Child) -> io::Result<(HandedState, Option<BorrowedFd<'_>>)> {
         State::Adopted { pidfd } => Ok((HandedState::Adopted, Some(pidfd.as_fd()))),
         State::Exited => Ok((HandedState::Exited, None)),
         State::Preparing { .. } | State::Registered { .. } | State::Ending { .. } => {
-            Err(io::Error::other("a launch is under way"))
+            Err(io::Error::other("a launch is in progress"))
         }
     }
 }
@@ -161,15 +161,15 @@ fn enclose(descriptors: &[BorrowedFd<'_>]) -> io::Result<OwnedFd> {
 fn disclose(socket: impl AsFd) -> Result<Vec<OwnedFd>, String> {
     let next = || match socket::receive_waiting(&socket, DESCRIPTORS_A_PACKET) {
         Ok(Received::Packet { bytes, descriptors }) => Ok((bytes, descriptors)),
-        Ok(Received::Cut | Received::Closed) => Err("it ends too early".to_owned()),
+        Ok(Received::Cut | Received::Closed) => Err("unexpected end of data".to_owned()),
         Err(errno) => Err(format!("standard input: {errno}")),
     };
     let (bytes, _) = next()?;
     let expected = bytes
         .try_into()
         .map(u64::from_le_bytes)
-        .map_err(|_| "it has no count".to_owned())?;
-    let expected = usize::try_from(expected).map_err(|_| "its count is too high".to_owned())?;
+        .map_err(|_| "missing descriptor count".to_owned())?;
+    let expected = usize::try_from(expected).map_err(|_| "descriptor count too large".to_owned())?;
     let mut received = Vec::new();
     while received.len() < expected {
         let (_, descriptors) = next()?;
@@ -228,7 +228,7 @@ pub fn unpack() -> Result<(Guard, Option<Asker>), GuardError> {
         lock,
         listener,
         signals: Signals::receive().map_err(cannot("receive signals"))?,
-        alarm: Alarm::new().map_err(cannot("make a timer"))?,
+        alarm: Alarm::new().map_err(cannot("create a timer"))?,
         clients,
         children,
         deadman: handover.deadman,

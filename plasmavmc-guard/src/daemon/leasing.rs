@@ -22,13 +22,13 @@ impl Guard {
         }
         let runs = matches!(child.state, State::Running { .. } | State::Adopted { .. });
         let obstacle = match child.record.lease_order {
-            _ if !runs => Some("it does not run".to_owned()),
-            _ if child.is_frozen() => Some("it is frozen: thaw it first".to_owned()),
-            last if number < last => Some(format!("this is order {number}, and order {last} has been carried out")),
+            _ if !runs => Some("the VM is not running".to_owned()),
+            _ if child.is_frozen() => Some("the VM is frozen: thaw it first".to_owned()),
+            last if number < last => Some(format!("request {number} is stale: request {last} was already applied")),
             _ => None,
         };
         if let Some(obstacle) = obstacle {
-            let problem = format!("whether VM {} is leased stays as it is: {obstacle}", key.vm);
+            let problem = format!("cannot change the lease mode of VM {}: {obstacle}", key.vm);
             return Err(Refusal::Failed { problem });
         }
         if let Some(lease) = &lease {
@@ -50,7 +50,7 @@ impl Guard {
         let sentinel = self.sentinel.as_ref().filter(|sentinel| sentinel.is_ready);
         let (sentinel, pidfd) = sentinel.zip(self.child(key)?.pidfd()).ok_or_else(no_sentinel)?;
         sentinel.watch(pidfd).map_err(|error| Refusal::Failed {
-            problem: format!("nobody would stop VM {} if the guard died: {error}", key.vm),
+            problem: format!("cannot ensure that VM {} is frozen if the guard exits: {error}", key.vm),
         })
     }
 
@@ -68,7 +68,7 @@ impl Guard {
         }
         let is_leased = child.is_leased();
         say(&format!(
-            "VM {} is {}leased from now on",
+            "VM {} is now {}leased",
             key.vm,
             if is_leased { "" } else { "not " }
         ));

@@ -95,7 +95,7 @@ pub enum GuardError {
         #[source]
         source: io::Error,
     },
-    #[error("what the program before this one handed over is not understood: {problem}")]
+    #[error("invalid handover data from the previous guard: {problem}")]
     Handover { problem: String },
 }
 
@@ -153,7 +153,7 @@ enum Source {
 impl Guard {
     /// Locks the directory, takes over the children of a guard that died, and listens.
     pub fn start(options: Options) -> Result<Self, GuardError> {
-        let program = std::env::current_exe().map_err(cannot("find its own program"))?;
+        let program = std::env::current_exe().map_err(cannot("find its own executable"))?;
         let limits = OriginalLimits::read();
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
         // The guard must not end with the session that started it. This fails if the guard already has its own session.
@@ -176,7 +176,7 @@ impl Guard {
             lock,
             listener,
             signals,
-            alarm: Alarm::new().map_err(cannot("make a timer"))?,
+            alarm: Alarm::new().map_err(cannot("create a timer"))?,
             clients: Clients::default(),
             children: adopted.children,
             deadman: Deadman::default(),
@@ -317,12 +317,10 @@ impl Guard {
         if came.terminate {
             let running = self.running();
             if running == 0 || self.options.leave_running {
-                say(&format!("ends on SIGTERM; {running} children go on"));
+                say(&format!("exiting on SIGTERM; leaving {running} VMs in place"));
                 self.ending = true;
             } else {
-                say(&format!(
-                    "does not end on SIGTERM: it holds {running} children that run"
-                ));
+                say(&format!("ignoring SIGTERM: {running} VMs are still running"));
             }
         }
     }

@@ -102,7 +102,7 @@ impl Guard {
         let child = self.child(key)?;
         if !child.is_exited() {
             child.kill().map_err(|errno| Refusal::Failed {
-                problem: format!("SIGKILL to pid {}: {errno}", child.record.pid),
+                problem: format!("cannot send SIGKILL to pid {}: {errno}", child.record.pid),
             })?;
         }
         let held = child.held();
@@ -120,7 +120,7 @@ impl Guard {
         };
         let pidfd = child.pidfd().ok_or_else(gone)?.try_clone();
         let pidfd = pidfd.map_err(|error| Refusal::Failed {
-            problem: format!("the pidfd of pid {}: {error}", child.record.pid),
+            problem: format!("cannot get the pidfd of pid {}: {error}", child.record.pid),
         })?;
         Ok((child.held(), pidfd))
     }

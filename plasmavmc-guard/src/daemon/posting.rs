@@ -54,7 +54,7 @@ impl Guard {
             let pidfds = needing.filter_map(Child::pidfd).map(AsFd::as_fd);
             match sentinel::start(pidfds) {
                 Ok(sentinel) => self.sentinel = Some(sentinel),
-                Err(error) => say(&format!("no sentinel can be started: {error}")),
+                Err(error) => say(&format!("failed to start the sentinel: {error}")),
             }
         }
         for PutOff { asker, .. } in self.put_off.extract_if(.., |put_off| put_off.until_ms <= now_ms) {
@@ -79,7 +79,7 @@ impl Guard {
         if matches!(reap(sentinel.as_fd()), Reaped::NotYet) {
             return;
         }
-        say("its sentinel ended");
+        say("the sentinel exited");
         self.sentinel = None;
     }
 
@@ -105,6 +105,6 @@ impl Guard {
 }
 
 pub(super) fn no_sentinel() -> Refusal {
-    let problem = "no sentinel is ready to stop it if the guard died".to_owned();
+    let problem = "no sentinel is ready to freeze the VM if the guard exits".to_owned();
     Refusal::Failed { problem }
 }

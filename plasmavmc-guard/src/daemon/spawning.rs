@@ -46,7 +46,7 @@ impl Guard {
         let mut problems = order.problems();
         if descriptors.len() != order.descriptors_expected() {
             problems.push(format!(
-                "{} descriptors came with an order for {}",
+                "received {} descriptors, expected {}",
                 descriptors.len(),
                 order.descriptors_expected()
             ));
@@ -65,7 +65,7 @@ impl Guard {
             Ok(start_ticks) => (start_ticks, State::Preparing { pidfd, launch, asker }),
             // Dropping the launch ends the launcher. It is reaped like any other that failed.
             Err(error) => {
-                let problem = format!("its start time: {error}");
+                let problem = format!("cannot read the process start time: {error}");
                 let refusal = Refusal::Records { problem };
                 let asker = Some(asker);
                 (0, State::Ending { pidfd, refusal, asker })
@@ -156,7 +156,7 @@ impl Guard {
             return;
         };
         if let Err(errno) = child.kill() {
-            journal::say(&format!("the launcher of VM {vm} could not be killed: {errno}"));
+            journal::say(&format!("failed to kill the launcher of VM {vm}: {errno}"));
         }
         child.state = match child.state {
             State::Preparing { pidfd, asker, .. } | State::Registered { pidfd, asker, .. } => {

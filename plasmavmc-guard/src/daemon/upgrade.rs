@@ -151,7 +151,7 @@ impl Guard {
             let program = wanted.program.display();
             let problem = match code {
                 Some(code) if code == i32::from(NOT_EXECUTED) => format!("{program} cannot be executed"),
-                _ => format!("{program} does not understand handover version {HANDOVER_VERSION}"),
+                _ => format!("{program} does not support handover version {HANDOVER_VERSION}"),
             };
             self.refuse_upgrade(wanted.asker, problem);
         }
@@ -168,14 +168,14 @@ impl Guard {
                 // The candidate is not reaped, because that could block. As a zombie it only occupies an entry in the
                 // process table.
                 let _ = pidfd_send_signal(&candidate, Signal::KILL);
-                self.refuse_upgrade(wanted.asker, "its check took too long".to_owned());
+                self.refuse_upgrade(wanted.asker, "the compatibility check timed out".to_owned());
             }
             Upgrade::Due { wanted, .. } if settled => self.replace_program(&wanted),
             Upgrade::Due { wanted, .. } if is_late => {
-                self.refuse_upgrade(wanted.asker, "a launch under way does not end".to_owned());
+                self.refuse_upgrade(wanted.asker, "timed out waiting for a launch in progress".to_owned());
             }
             Upgrade::Due { wanted, .. } if self.lease_runs_short() => {
-                let problem = "a launch under way does not end, and the lease runs short".to_owned();
+                let problem = "a launch is still in progress and the lease is about to expire".to_owned();
                 self.refuse_upgrade(wanted.asker, problem);
             }
             other => self.upgrade = other,
@@ -189,7 +189,7 @@ impl Guard {
     }
 
     fn replace_program(&mut self, wanted: &Wanted) {
-        say(&format!("replaces its program by {}", wanted.program.display()));
+        say(&format!("upgrading in place to {}", wanted.program.display()));
         let Err(error) = self.hand_over_and_execute(wanted);
         // The guard still has all its descriptors, because the handover only contained copies.
         let restored = discard_stdin().and_then(|()| sys::let_signals_through());
@@ -212,7 +212,7 @@ impl Guard {
     }
 
     fn refuse_upgrade(&mut self, asker: Option<Asker>, problem: String) {
-        say(&format!("its program was not replaced: {problem}"));
+        say(&format!("upgrade failed: {problem}"));
         self.last_upgrade_problem = Some(problem.clone());
         if let Some(asker) = asker {
             let refusal = Refusal::NotUpgraded { problem };
@@ -224,7 +224,7 @@ impl Guard {
     pub fn resume() -> Result<Self, GuardError> {
         let (mut guard, asker) = handover::unpack()?;
         discard_stdin().map_err(|source| GuardError::Io {
-            action: "let go of its standard input",
+            action: "release its standard input",
             source,
         })?;
         sys::let_signals_through().map_err(|source| GuardError::Io {
@@ -232,7 +232,7 @@ impl Guard {
             source,
         })?;
         say(&format!(
-            "goes on as version {} with {} children",
+            "resumed as version {} with {} VMs",
             env!("CARGO_PKG_VERSION"),
             guard.children.len()
         ));

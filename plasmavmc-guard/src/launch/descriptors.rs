@@ -18,7 +18,7 @@ pub const OWN_LOWEST: i32 = HIGHEST_NUMBER + 1;
 /// else above standard error.
 pub fn place(passed: Vec<OwnedFd>, numbers: &[i32]) -> io::Result<Vec<OwnedFd>> {
     if passed.len() != numbers.len() {
-        let problem = format!("{} descriptors came for {} numbers", passed.len(), numbers.len());
+        let problem = format!("received {} descriptors, expected {}", passed.len(), numbers.len());
         return Err(io::Error::new(io::ErrorKind::InvalidInput, problem));
     }
     let moved: Vec<OwnedFd> = passed
@@ -30,7 +30,7 @@ pub fn place(passed: Vec<OwnedFd>, numbers: &[i32]) -> io::Result<Vec<OwnedFd>> 
     for (descriptor, number) in moved.iter().zip(numbers) {
         let copy = fcntl_dupfd_cloexec(descriptor, *number)?;
         if copy.as_raw_fd() != *number {
-            let problem = format!("number {number} is in use");
+            let problem = format!("descriptor {number} is in use");
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, problem));
         }
         fcntl_setfd(&copy, FdFlags::empty())?;

@@ -103,7 +103,7 @@ impl Launch {
         sent.map_err(|error| Failure {
             step: Step::Execute,
             errno: error.raw_os_error(),
-            problem: format!("the launcher does not listen: {error}"),
+            problem: format!("failed to send the request to the launcher: {error}"),
         })
     }
 }

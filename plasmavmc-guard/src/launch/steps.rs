@@ -43,7 +43,7 @@ pub fn set_limits(order: &SpawnOrder, original: OriginalLimits) -> io::Result<()
 /// Lowering the score needs a privilege that not every guard has. If it fails, a note reports that.
 pub fn set_oom_score(wanted: i16, notes: &mut Vec<String>) {
     if let Err(error) = std::fs::write("/proc/self/oom_score_adj", wanted.to_string()) {
-        notes.push(format!("its out-of-memory score is not {wanted}: {error}"));
+        notes.push(format!("failed to set the out-of-memory score to {wanted}: {error}"));
     }
 }
 
@@ -56,7 +56,7 @@ pub fn join_cgroup(wanted: &Cgroup, notes: &mut Vec<String>) -> io::Result<Cgrou
         _ => {}
     }
     if rustix::fs::statfs(directory)?.f_type != CGROUP2_MAGIC {
-        let problem = format!("{} is no directory of a cgroup v2 hierarchy", directory.display());
+        let problem = format!("{} is not a cgroup v2 directory", directory.display());
         return Err(io::Error::new(io::ErrorKind::InvalidInput, problem));
     }
     let limits = [
@@ -69,7 +69,7 @@ pub fn join_cgroup(wanted: &Cgroup, notes: &mut Vec<String>) -> io::Result<Cgrou
         let written = OpenOptions::new().write(true).open(directory.join(file));
         let written = written.and_then(|mut file| io::Write::write_all(&mut file, value.to_string().as_bytes()));
         if let Err(error) = written {
-            notes.push(format!("{file} of its cgroup is not {value}: {error}"));
+            notes.push(format!("failed to set cgroup {file} to {value}: {error}"));
         }
     }
     let mut processes = OpenOptions::new().write(true).open(directory.join("cgroup.procs"))?;
@@ -84,7 +84,7 @@ pub fn open_output(order: &SpawnOrder, passed: &mut impl Iterator<Item = OwnedFd
         Output::File(path) => open_log(Path::new(path)),
         Output::Passed => passed
             .next()
-            .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "no descriptor came for the output")),
+            .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "no output descriptor was received")),
     }
 }
 
@@ -100,7 +100,7 @@ fn open_log(path: &Path) -> io::Result<OwnedFd> {
         .open(path)?;
     let found = file.metadata()?;
     if !found.is_file() || found.nlink() != 1 {
-        let problem = format!("{}: not a regular file with one name", path.display());
+        let problem = format!("{}: not a regular file with a single hard link", path.display());
         return Err(io::Error::new(io::ErrorKind::InvalidInput, problem));
     }
     let flags = rustix::fs::fcntl_getfl(&file)?;
@@ -143,6 +143,6 @@ pub fn set_death_signal(signal: Option<DeathSignal>, guard_pid: i32) -> io::Resu
     if parent == Some(guard_pid) {
         Ok(())
     } else {
-        Err(io::Error::new(io::ErrorKind::NotConnected, "the guard is gone"))
+        Err(io::Error::new(io::ErrorKind::NotConnected, "the guard has exited"))
     }
 }

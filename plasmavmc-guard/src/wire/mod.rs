@@ -250,9 +250,12 @@ struct Packet<T> {
 
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
-    #[error("the packet speaks version {spoken}, this program speaks {VERSION}: bring both to one release")]
+    #[error(
+        "unsupported protocol version {spoken}, expected {VERSION}: run the same release on both \
+         sides"
+    )]
     Version { spoken: u32 },
-    #[error("the packet of {bytes} bytes cannot be read")]
+    #[error("malformed packet of {bytes} bytes")]
     Malformed {
         bytes: usize,
         #[source]
@@ -262,9 +265,12 @@ pub enum DecodeError {
 
 #[derive(Debug, thiserror::Error)]
 pub enum EncodeError {
-    #[error("the message takes {bytes} bytes, {MAX_PACKET_BYTES} fit into a packet: shorten the command line")]
+    #[error(
+        "the message is too large ({bytes} bytes, limit: {MAX_PACKET_BYTES}): shorten the command \
+         line"
+    )]
     TooLong { bytes: usize },
-    #[error("the message cannot be written as JSON")]
+    #[error("failed to encode the message as JSON")]
     Unwritable(#[from] serde_json::Error),
 }
 

@@ -75,7 +75,8 @@ impl Lease {
         let bytes: usize = self.claims.iter().map(String::len).sum();
         if self.claims.len() > MOST_CLAIMS || bytes > MOST_CLAIMS_BYTES {
             problems.push(format!(
-                "lease.claims: {} directories of {bytes} bytes are more than {MOST_CLAIMS} of {MOST_CLAIMS_BYTES}",
+                "lease.claims: {} directories of {bytes} bytes exceed the limit of {MOST_CLAIMS} \
+                 directories or {MOST_CLAIMS_BYTES} bytes",
                 self.claims.len()
             ));
         }
@@ -160,7 +161,7 @@ impl SpawnOrder {
         if let Some(owner) = &self.owner {
             let ids = [owner.uid, owner.gid].into_iter().chain(owner.groups.iter().copied());
             if ids.into_iter().any(|id| id == u32::MAX) {
-                problems.push(format!("owner: {} stands for no user and no group", u32::MAX));
+                problems.push(format!("owner: {} is not a valid user or group ID", u32::MAX));
             }
         }
         if !(-1000..=1000).contains(&self.oom_score_adj) {
@@ -176,7 +177,11 @@ impl SpawnOrder {
 
     fn check_lease(&self, lease: &Lease, problems: &mut Vec<String>) {
         if self.death_signal != Some(DeathSignal::Stop) {
-            problems.push("lease: the death signal has to be `stop`, or it runs on when the guard dies".to_owned());
+            problems.push(
+                "lease: the death signal must be `stop`, or the VM keeps running if the guard \
+                 exits"
+                    .to_owned(),
+            );
         }
         problems.extend(lease.problems());
     }
@@ -199,7 +204,7 @@ impl SpawnOrder {
             && cgroup.directory.split('/').any(|part| part == "..")
         {
             problems.push(format!(
-                "cgroup.directory {:?} contains `..`: write it out",
+                "cgroup.directory {:?} contains `..`: use a normalized path",
                 cgroup.directory
             ));
         }
@@ -222,7 +227,8 @@ impl SpawnOrder {
         let vm = self.key.vm.to_string();
         if !self.arguments.iter().any(|argument| argument.contains(&vm)) {
             problems.push(format!(
-                "no argument contains the VM's id {vm}: name it, or the process cannot be recognised later"
+                "no argument contains the VM's id {vm}: the id is required to identify the \
+                 process later"
             ));
         }
         if let Some(name) = self
@@ -230,14 +236,14 @@ impl SpawnOrder {
             .keys()
             .find(|name| name.is_empty() || name.contains('='))
         {
-            problems.push(format!("{name:?} is no name for an environment variable"));
+            problems.push(format!("invalid environment variable name {name:?}"));
         }
     }
 
     fn check_descriptors(&self, problems: &mut Vec<String>) {
         if self.descriptors_expected() > MAX_DESCRIPTORS {
             problems.push(format!(
-                "{} descriptors are more than {MAX_DESCRIPTORS}",
+                "{} descriptors exceed the limit of {MAX_DESCRIPTORS}",
                 self.descriptors_expected()
             ));
         }
@@ -249,7 +255,7 @@ impl SpawnOrder {
                 ));
             }
             if !taken.insert(number) {
-                problems.push(format!("descriptor number {number} is given twice"));
+                problems.push(format!("descriptor number {number} is specified twice"));
             }
         }
     }

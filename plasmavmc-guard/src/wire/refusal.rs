@@ -12,23 +12,23 @@ use super::{Held, Key};
 pub enum Refusal {
     #[error("the guard could not read the packet and closed the connection: {problem}")]
     Unreadable { problem: String },
-    #[error("only uid {allowed} and root may talk to this guard, not uid {uid}")]
+    #[error("only uid {allowed} and root can connect to this guard, not uid {uid}")]
     NotAllowed { uid: u32, allowed: u32 },
-    #[error("the guard serves {limit} clients already: close one")]
+    #[error("the guard has reached its limit of {limit} clients: close a connection")]
     TooManyClients { limit: usize },
-    #[error("the order is invalid: {}", .problems.join("; "))]
+    #[error("invalid request: {}", .problems.join("; "))]
     Invalid { problems: Vec<String> },
-    #[error("VM {} is held already, by attempt {} (pid {}, {:?}): collect it after its exit", .0.key.vm, .0.key.attempt, .0.pid, .0.phase)]
+    #[error("VM {} already has a process from attempt {} (pid {}, {:?}): collect it after it exits", .0.key.vm, .0.key.attempt, .0.pid, .0.phase)]
     Busy(Box<Held>),
-    #[error("the guard holds {limit} children and takes no more")]
+    #[error("the guard has reached its limit of {limit} processes")]
     Full { limit: usize },
-    #[error("the guard does not hold attempt {} of VM {}", .key.attempt, .key.vm)]
+    #[error("the guard has no process for attempt {} of VM {}", .key.attempt, .key.vm)]
     Unknown {
         key: Key,
         /// Another attempt for the same VM, if the guard holds one.
         instead: Option<Box<Held>>,
     },
-    #[error("VM {} still runs (pid {}): only what exited can be collected", .0.key.vm, .0.pid)]
+    #[error("VM {} is still running (pid {}): only exited processes can be collected", .0.key.vm, .0.pid)]
     StillRunning(Box<Held>),
     #[error("the process could not {step}: {problem}")]
     Launch {
@@ -38,21 +38,24 @@ pub enum Refusal {
     },
     #[error("the process was not ready after {after_ms} ms and was killed")]
     LaunchTimeout { after_ms: u64 },
-    #[error("the process ended before it executed the program ({problem})")]
+    #[error("the process exited before executing the program ({problem})")]
     LaunchDied { problem: String },
-    #[error("the guard cannot keep its records: {problem}")]
+    #[error("the guard cannot write its records: {problem}")]
     Records { problem: String },
-    #[error("the guard holds {children} children that run: end them, or order it to leave them running")]
+    #[error(
+        "the guard still has {children} running VMs: stop them, or request that they be left \
+         running"
+    )]
     StillHolding { children: usize },
-    #[error("the guard's program was not replaced and goes on: {problem}")]
+    #[error("the guard upgrade failed and the previous version is still running: {problem}")]
     NotUpgraded { problem: String },
-    #[error("the lease is of an earlier session: the guard holds one of epoch {held}")]
+    #[error("the lease belongs to an earlier session: the guard's current epoch is {held}")]
     StaleEpoch { held: Epoch },
-    #[error("the lease has been over for {over_for_ms} ms: extend it first")]
+    #[error("the lease expired {over_for_ms} ms ago: extend it first")]
     LeaseOver { over_for_ms: u64 },
-    #[error("this guard has no lease yet: extend it first")]
+    #[error("this guard has no lease yet: grant a lease first")]
     NoLease,
-    #[error("the guard is replacing its program: try again")]
+    #[error("a guard upgrade is in progress: try again")]
     Upgrading,
     #[error("the guard failed: {problem}")]
     Failed { problem: String },
@@ -80,15 +83,15 @@ impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Start => "be started",
-            Self::ReadOrder => "read its order",
-            Self::Session => "open its own session",
+            Self::ReadOrder => "read its launch request",
+            Self::Session => "create its own session",
             Self::Limits => "set its resource limits",
             Self::OomScore => "set its out-of-memory score",
             Self::Cgroup => "join its cgroup",
             Self::WorkingDirectory => "enter its working directory",
             Self::Output => "open its log",
-            Self::Descriptors => "place its descriptors",
-            Self::Owner => "take on its user and groups",
+            Self::Descriptors => "set up its file descriptors",
+            Self::Owner => "set its user and groups",
             Self::DeathSignal => "set its parent death signal",
             Self::Execute => "execute the program",
         })

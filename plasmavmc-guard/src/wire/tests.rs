@@ -99,8 +99,8 @@ fn leases_are_written_like_this() {
 fn everything_wrong_with_a_lease_is_named() {
     type Break = fn(&mut SpawnOrder);
     let cases: [(Break, &str); 6] = [
-        (|order| order.death_signal = None, "has to be `stop`"),
-        (|order| order.death_signal = Some(DeathSignal::Kill), "has to be `stop`"),
+        (|order| order.death_signal = None, "must be `stop`"),
+        (|order| order.death_signal = Some(DeathSignal::Kill), "must be `stop`"),
         (|order| claims(order).push("pool".into()), "\"pool\" is not absolute"),
         (|order| claims(order).push("/a\0b".into()), "contains a zero byte"),
         (|order| *claims(order) = vec!["/a".into(); 65], "65 directories"),
@@ -166,7 +166,7 @@ fn everything_wrong_with_an_order_is_named() {
         (|order| order.arguments.clear(), "no argument contains the VM's id"),
         (
             |order| drop(order.environment.insert("A=B".into(), String::new())),
-            "is no name for",
+            "invalid environment variable name",
         ),
         (
             |order| order.descriptors = vec![2],
@@ -178,11 +178,11 @@ fn everything_wrong_with_an_order_is_named() {
         ),
         (
             |order| order.descriptors = vec![5, 5],
-            "descriptor number 5 is given twice",
+            "descriptor number 5 is specified twice",
         ),
         (
             |order| order.descriptors = (3..70).collect(),
-            "67 descriptors are more than 64",
+            "67 descriptors exceed the limit of 64",
         ),
         (|order| order.oom_score_adj = 1001, "oom_score_adj 1001"),
         (
@@ -197,7 +197,7 @@ fn everything_wrong_with_an_order_is_named() {
                     groups: vec![u32::MAX],
                 });
             },
-            "4294967295 stands for no user",
+            "4294967295 is not a valid user",
         ),
         (
             |order| {

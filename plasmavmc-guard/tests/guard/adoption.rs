@@ -62,14 +62,14 @@ async fn a_record_that_fits_no_process_is_dropped_and_reported() {
     let forgeries: [(Forge, &str); 7] = [
         (
             |record| record["start_ticks"] = (record["start_ticks"].as_u64().unwrap_or(0) + 1).into(),
-            "another process",
+            "was reused",
         ),
-        (|record| record["boot_id"] = "another".into(), "another boot"),
-        (|record| record["pid"] = 1.into(), "another process"),
-        (|record| record["pid"] = 0.into(), "is no pid"),
-        (|record| record["pid"] = (1 << 29).into(), "is gone"),
+        (|record| record["boot_id"] = "another".into(), "previous boot"),
+        (|record| record["pid"] = 1.into(), "was reused"),
+        (|record| record["pid"] = 0.into(), "invalid pid"),
+        (|record| record["pid"] = (1 << 29).into(), "not found"),
         (|record| record["v"] = 2.into(), "version 2"),
-        (|record| *record = Value::Null, "not a record"),
+        (|record| *record = Value::Null, "invalid record"),
     ];
     let mut place = Place::with_guard();
     for (forge, expected) in forgeries {
@@ -148,7 +148,7 @@ async fn a_record_of_another_vms_process_is_not_believed() {
     let status = place.client().status().await.expect("a status");
     assert_eq!(status.children, 1);
     assert!(
-        status.stale[0].reason.contains("does not name the VM"),
+        status.stale[0].reason.contains("does not have the VM ID"),
         "{:?}",
         status.stale
     );
@@ -165,7 +165,7 @@ async fn the_second_guard_of_a_directory_refuses() {
         .expect("its end");
     assert_eq!(second.code(), Some(3));
     assert!(
-        place.log().contains("another guard holds this directory"),
+        place.log().contains("another guard is using this directory"),
         "{}",
         place.log()
     );
@@ -261,7 +261,7 @@ async fn sigterm_does_not_orphan_what_runs() {
         "{refused:?}"
     );
     eventually("it says why", async || {
-        place.log().contains("does not end on SIGTERM").then_some(())
+        place.log().contains("ignoring SIGTERM").then_some(())
     })
     .await;
     // Told to leave it running, it goes, and the next one takes it over.

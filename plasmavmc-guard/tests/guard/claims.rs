@@ -71,7 +71,7 @@ async fn a_higher_claim_kills_what_is_frozen() {
     claim(&second, 8);
     let (exited, exit) = next_exit(&mut events).await;
     assert_eq!((exited.key, exit.reason), (held.key, ExitReason::Superseded));
-    assert!(place.log().contains("a claim of 8"), "{}", place.log());
+    assert!(place.log().contains("a claim for incarnation 8"), "{}", place.log());
     client.collect(held.key).await.expect("collected");
 
     // The same for what was adopted.

@@ -118,7 +118,7 @@ async fn a_client_that_reads_nothing_is_dropped_and_delays_nobody() {
     .await;
     assert!(matches!(dropped, Errno::PIPE | Errno::CONNRESET), "{dropped:?}");
     assert!(sent > 1000, "dropped after {sent} orders already");
-    assert!(place.log().contains("does not take what it is sent"), "{}", place.log());
+    assert!(place.log().contains("too many unread messages"), "{}", place.log());
     assert_eq!(client.status().await.expect("a status").clients, 1);
 }
 

@@ -53,7 +53,7 @@ async fn a_child_that_runs_is_held_by_the_deadline_from_then_on_until_it_is_let_
     is_going(held.pid).await;
     // An order from before that one comes late.
     let refused = client.set_lease(held.key, None, 4).await;
-    assert!(is_refused(&refused, "order 5 has been carried out"), "{refused:?}");
+    assert!(is_refused(&refused, "request 5 was already applied"), "{refused:?}");
     let freed = client.set_lease(held.key, None, 6).await.expect("let go of");
     assert_eq!(freed.lease, None);
     child.beats_at(until_ms + 200).await;

@@ -79,7 +79,7 @@ async fn what_prevents_a_start_is_told() {
     std::fs::write(place.path().join("file"), "").expect("a file");
     let refused = ensure_running(&place.path().join("file"), Path::new(PROGRAM)).await;
     assert!(
-        matches!(&refused, Err(EnsureError::NotStarted { output }) if output.contains("cannot make")),
+        matches!(&refused, Err(EnsureError::NotStarted { output }) if output.contains("cannot create")),
         "{refused:?}"
     );
 }

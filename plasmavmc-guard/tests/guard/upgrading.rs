@@ -56,12 +56,12 @@ async fn what_cannot_take_over_is_refused_and_the_guard_goes_on() {
     };
     // The last one passes the check and is gone when it is to be executed.
     let programs = [
-        ("/bin/true".to_owned(), "does not understand"),
+        ("/bin/true".to_owned(), "does not support"),
         ("true".to_owned(), "is not an absolute path"),
         ("/no/such".to_owned(), "cannot be executed"),
         (
             script("hangs", "#!/bin/sh\nexec cat \"$0\" /dev/zero > /dev/null\n"),
-            "took too long",
+            "check timed out",
         ),
         (script("gone", "#!/bin/sh\nrm \"$0\"; exit 113\n"), "No such file"),
     ];

@@ -53,8 +53,9 @@ pub enum ClaimError {
     /// The VM was placed on another host since. Usually this host has not received that update yet, and the error goes
     /// away.
     #[error(
-        "{} holds a claim of incarnation {higher}, and this is incarnation {own}: it was started elsewhere since. If \
-         the cluster was restored from a backup and nothing runs it, remove that file",
+        "{} contains a claim by incarnation {higher}, but this is incarnation {own}: the VM has \
+         since been started on another host. If the cluster was restored from a backup and the VM \
+         is not running anywhere, remove that file",
         directory.display()
     )]
     Superseded {
@@ -64,8 +65,8 @@ pub enum ClaimError {
     },
     /// Each incarnation is given to one host, once, so this error does not go away by itself.
     #[error(
-        "{} is the claim of {holder}, and not of this instance of this host: the number was given twice. Make sure \
-         that nothing runs it there, then remove that file",
+        "{} is claimed by {holder}, not by this instance of this host: the incarnation number was \
+         assigned twice. Make sure that the VM is not running there, then remove that file",
         path.display()
     )]
     Anothers { path: PathBuf, holder: String },
@@ -112,7 +113,9 @@ impl Claimant {
 
     fn claim_in(&self, directory: &Path, own: Incarnation) -> Result<(), ClaimError> {
         match fs::create_dir(directory) {
-            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(failed("make", directory)(error)),
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
+                return Err(failed("create", directory)(error));
+            }
             // Syncs an existing directory too: the process that created it may have crashed before its sync.
             _ => sync(directory.parent().unwrap_or(Path::new("/")))?,
         }
@@ -149,7 +152,7 @@ impl Claimant {
                 // The claim exists, or a storage server answered a repeated request. The caller checks its content
                 // either way.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
-                Err(source) => Err(failed("make", path)(source)),
+                Err(source) => Err(failed("create", path)(source)),
             },
         };
         // If this fails, `tidy` removes the file later.
@@ -169,7 +172,7 @@ impl Claimant {
             Err(ClaimError::Anothers { path, holder })
         };
         let Ok(claim) = serde_json::from_slice::<Claim>(&bytes) else {
-            return anothers("nobody knows whom (it cannot be read)".to_owned());
+            return anothers("an unknown host (the file is unreadable)".to_owned());
         };
         let life = &self.instance.life;
         let is_this_life = claim.instance == life.nonce && claim.boot_id == life.boot_id;
@@ -238,7 +241,7 @@ fn tidy(directory: &Path, own: Incarnation) {
     });
     for path in old.chain(unfinished.map(|entry| entry.path())) {
         if let Err(error) = fs::remove_file(&path) {
-            tracing::debug!(file = %path.display(), %error, "an old claim stays");
+            tracing::debug!(file = %path.display(), %error, "failed to remove an old claim");
         }
     }
 }

@@ -29,19 +29,19 @@ const SAMPLE_EVERY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
 pub enum ConsoleError {
-    #[error("no QEMU of it runs on its host now")]
+    #[error("the VM is not running on its host")]
     NotHere { vm: VmId },
-    #[error("the console of VM {vm} has ended: its QEMU is gone")]
+    #[error("the console of VM {vm} closed: QEMU exited")]
     Ended { vm: VmId },
-    #[error("nothing could be typed into the console of VM {vm}")]
+    #[error("failed to send input to the console of VM {vm}")]
     Send {
         vm: VmId,
         #[source]
         source: SendError,
     },
-    #[error("it has no screen; set its display to vnc, and restart it")]
+    #[error("the VM has no display; set its display to vnc and restart the VM")]
     NoScreen { vm: VmId },
-    #[error("its screen does not answer")]
+    #[error("cannot connect to the display of the VM")]
     Screen(#[source] SocketError),
 }
 

@@ -183,7 +183,7 @@ impl Inventory {
                 Ok(pool) => present.add(pool),
                 Err(silence) => present
                     .warnings
-                    .push(format!("{silence}: it is not offered until it does")),
+                    .push(format!("{silence}: the pool is unavailable until it responds")),
             }
         }
         present.pools.truncate(MAX_LIST);
@@ -203,14 +203,16 @@ impl Inventory {
                 facts.accelerator = cut(&format!("{}: {}", verdict.accelerator, verdict.reason));
                 facts.kvm_problem = verdict.is_fallback.then(|| {
                     cut(&format!(
-                        "KVM does not work, so guests are slow; accel = tcg accepts that. {}",
+                        "KVM does not work, so VMs are emulated and slow (set accel = tcg to \
+                         accept this): {}",
                         verdict.reason
                     ))
                 });
                 match self.provisioner.processor(verdict.accelerator).await {
                     Ok(processor) => facts.processor = Some(processor),
                     Err(error) => warnings.push(format!(
-                        "its CPU models are not known, so VMs may not be able to migrate: {error}"
+                        "cannot detect the supported CPU models, so live migration might fail: \
+                         {error}"
                     )),
                 }
             }

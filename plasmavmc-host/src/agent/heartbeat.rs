@@ -52,13 +52,13 @@ pub struct Heartbeats {
 
 #[derive(Debug, thiserror::Error)]
 enum ContactError {
-    #[error("the session of this host cannot be read")]
+    #[error("cannot read the session of this host")]
     Kv(#[from] KvError),
-    #[error("the session of this host is stored in a form that this version does not understand")]
+    #[error("the session of this host is stored in a format that this version does not support")]
     Unreadable(#[from] serde_json::Error),
-    #[error("no heartbeat can be made")]
+    #[error("cannot create a heartbeat")]
     Invalid(#[from] Invalid),
-    #[error("it is not known whether the heartbeat counted")]
+    #[error("the heartbeat was not confirmed")]
     Write(#[from] WriteError),
 }
 
@@ -128,9 +128,9 @@ impl Heartbeats {
     fn publish(&mut self, rights: Rights) {
         let before = *self.rights.borrow();
         match (before.session, rights.session) {
-            (Some(lost), None) => tracing::warn!(epoch = %lost.epoch, "the session of this host was taken away"),
+            (Some(lost), None) => tracing::warn!(epoch = %lost.epoch, "host session lost"),
             (before, Some(open)) if before != Some(open) => {
-                tracing::info!(epoch = %open.epoch, "the session of this host is open");
+                tracing::info!(epoch = %open.epoch, "host session opened");
                 self.complained = None;
             }
             _ => {}
@@ -173,7 +173,8 @@ impl Heartbeats {
         let Load { usage, mut facts } = self.load.borrow().clone();
         if let Some((_, why)) = &self.guard.borrow().gone {
             let text = format!(
-                "leased VMs stand still here, nothing can be started, and the host stops sending heartbeats until it has a guard: {why}"
+                "no guard is available, so HA VMs on this host are frozen, VMs cannot start, and \
+                 heartbeats will stop: {why}"
             );
             warn_first(&mut facts, &text);
         }
@@ -190,7 +191,7 @@ impl Heartbeats {
 
     fn note_failure(&mut self, error: &ContactError) {
         if self.rights.borrow().session.is_some() {
-            tracing::warn!(error = %chain(error), "a heartbeat may be missing");
+            tracing::warn!(error = %chain(error), "heartbeat possibly missed");
         } else {
             self.complain(&chain(error));
         }
@@ -198,7 +199,7 @@ impl Heartbeats {
 
     fn complain(&mut self, text: &str) {
         if self.complained.is_none_or(|last| last.elapsed() >= COMPLAIN_EVERY) {
-            tracing::warn!("this host has no session and carries out nothing: {text}");
+            tracing::warn!("this host has no session and cannot manage VMs: {text}");
             self.complained = Some(Instant::now());
         }
     }
@@ -207,13 +208,13 @@ impl Heartbeats {
 fn told(obstacle: Obstacle) -> String {
     match obstacle {
         Obstacle::Rebooted => {
-            "this machine was rebooted; waiting until it is certain that nobody else has its place".to_owned()
+            "this host was rebooted; waiting to confirm that no other host uses its identity".to_owned()
         }
         Obstacle::Occupied(session) => format!(
-            "instance {0} has it (epoch {1}), and this machine does not know that one as an earlier boot of its own. If it is \
-             another machine with a copy of this one's disk, let this one join as a host of its own, with an empty directory. If \
-             board or network cards were changed, or the other machine is off for good, say so with 'plasmavmc-server \
-             take-over {0}', and start this server again",
+            "the session is held by instance {0} (epoch {1}), which is not a known earlier boot \
+             of this host. If the two hosts have cloned disks, join this one as a new host, with \
+             an empty directory. If the mainboard or network cards were replaced, or the other \
+             host is permanently off, run 'plasmavmc-server take-over {0}' and restart this server",
             session.instance, session.epoch
         ),
     }

@@ -47,14 +47,14 @@ impl Installer {
     pub async fn ensure(&self, vm: VmId, machine: &Machine) -> Result<Installed, InstallError> {
         let Some(program) = &self.program else {
             return Ok(Installed::Skipped(
-                "its host does not have the program that the setting guest_agent names",
+                "the program specified by the guest_agent setting was not found on the host",
             ));
         };
         let _turn = self.turn(vm).await;
         let outcome = install(machine, program).await;
         match &outcome {
-            Ok(installed) => tracing::info!(%vm, ?installed, "plasmavmc-agent in the guest"),
-            Err(error) => tracing::warn!(%vm, error = chain(error), "plasmavmc-agent is not installed in the guest"),
+            Ok(installed) => tracing::info!(%vm, ?installed, "plasmavmc-agent installation finished"),
+            Err(error) => tracing::warn!(%vm, error = chain(error), "failed to install plasmavmc-agent in the guest"),
         }
         outcome
     }

@@ -27,9 +27,9 @@ pub enum InstanceError {
         path: PathBuf,
         source: io::Error,
     },
-    #[error("{} does not name this boot", path.display())]
+    #[error("{} does not contain a valid boot ID", path.display())]
     NoBootId { path: PathBuf },
-    #[error("instance {nonce} is this boot of this machine: it is not over")]
+    #[error("cannot take over instance {nonce}: it is the current boot of this host")]
     IsThisOne { nonce: InstanceNonce },
 }
 

@@ -41,7 +41,7 @@ impl GuardSeen {
     pub fn not_yet() -> Self {
         Self {
             is_punctual: false,
-            gone: Some((Instant::now(), "no guard has answered yet".to_owned())),
+            gone: Some((Instant::now(), "the guard has not responded yet".to_owned())),
         }
     }
 }
@@ -72,7 +72,7 @@ impl GuardLink {
         let mut complained = false;
         loop {
             if !complained {
-                self.look_for_guard("the guard has died, or was never started");
+                self.look_for_guard("the guard exited or was never started");
             }
             match self.kvm.guard_client.follow().await {
                 Ok((client, events)) => {
@@ -80,9 +80,9 @@ impl GuardLink {
                     self.guard.send_modify(|seen| seen.gone = None);
                     match self.follow(&client, events).await {
                         Lost::Over => return,
-                        Lost::GuardDied => tracing::warn!("the guard has died: another one takes over"),
+                        Lost::GuardDied => tracing::warn!("the guard exited; a new guard will take over"),
                         Lost::Call(error) => {
-                            tracing::warn!(error = %chain(&error), "the guard does not answer as it should")
+                            tracing::warn!(error = %chain(&error), "request to the guard failed")
                         }
                     }
                 }
@@ -92,8 +92,8 @@ impl GuardLink {
                     if !std::mem::replace(&mut complained, true) {
                         tracing::error!(
                             error = why,
-                            "no guard runs here: nothing is started, leased VMs stand still, and without one this host \
-                             stops sending heartbeats, so that they are started elsewhere"
+                            "no guard is running: VMs cannot start, HA VMs are frozen, and this \
+                             host will stop sending heartbeats so that they fail over"
                         );
                     }
                     tokio::time::sleep(TRY_AGAIN).await;
@@ -161,7 +161,7 @@ impl GuardLink {
 
     async fn pass_on(&self, held: Held) -> Result<(), Lost> {
         let (vm, attempt) = (held.key.vm, held.key.attempt);
-        tracing::warn!(%vm, %attempt, "the guard holds it still: this host has no lease");
+        tracing::warn!(%vm, %attempt, "VM frozen by the guard: this host has no valid lease");
         self.told
             .send(News::Frozen { vm, attempt })
             .await

@@ -41,11 +41,11 @@ const PIECE_BYTES: usize = 256 * 1024;
 
 #[derive(Debug, thiserror::Error)]
 pub enum MigrationError {
-    #[error("host {host} does not take part: {why}")]
+    #[error("migration request to host {host} failed: {why}")]
     Peer { host: String, why: String },
     #[error(transparent)]
     Machine(#[from] MachineError),
-    #[error("cannot make a socket for QEMU")]
+    #[error("cannot create a socket for QEMU")]
     Socket(#[from] io::Error),
     #[error("{0}")]
     Unfit(String),
@@ -70,7 +70,7 @@ impl Link {
             let (.., address) = peers::hosts(view).find(|(host, ..)| *host == side.placement.host)?;
             Some(address.clone())
         });
-        let address = address.ok_or_else(|| self.refused_by(side, "it has left the cluster"))?;
+        let address = address.ok_or_else(|| self.refused_by(side, "the host has left the cluster"))?;
         let answer = peers::ask(&self.tls, &address, ANSWERS_WITHIN, call).await;
         answer.map_err(|status| self.refused_by(side, status.message()))
     }
@@ -187,7 +187,7 @@ async fn pour(mut pieces: Streaming<Memory>, mut writer: OwnedWriteHalf) {
 fn machine_of(machines: &ConsoleHub, vm: &str, attempt: &str) -> Result<Machine, Status> {
     let machine = vm.parse().ok().and_then(|vm| machines.machine(vm).ok());
     let machine = machine.filter(|machine| attempt.parse() == Ok(machine.key().attempt));
-    machine.ok_or_else(|| Status::not_found("the VM's QEMU there has ended"))
+    machine.ok_or_else(|| Status::not_found("QEMU exited on that host"))
 }
 
 fn refused(error: &impl std::error::Error) -> Status {
@@ -211,7 +211,7 @@ pub async fn receive(
     mut pieces: Streaming<Memory>,
 ) -> Result<BoxStream<'static, Result<Memory, Status>>, Status> {
     let first = timeout(ANSWERS_WITHIN, pieces.message()).await.unwrap_or(Ok(None))?;
-    let first = first.ok_or_else(|| Status::invalid_argument("no VM was named"))?;
+    let first = first.ok_or_else(|| Status::invalid_argument("no VM specified"))?;
     let machine = machine_of(machines, &first.vm, &first.attempt)?;
     let (socket, reader, writer, closer) = socket_pair()?;
     machine.receive(socket).await.map_err(|error| refused(&error))?;

@@ -170,7 +170,7 @@ pub enum AgentError {
     Refused(#[from] Refused),
     #[error(transparent)]
     Catalogue(#[from] CatalogueError),
-    #[error("this host cannot tell which instance of itself it is")]
+    #[error("cannot determine the instance ID of this host")]
     Instance(#[from] InstanceError),
 }
 

@@ -40,13 +40,13 @@ const RESOLVE_WITHIN: Duration = Duration::from_secs(2);
 /// Why a VM cannot be connected to its networks now.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NetworkError {
-    #[error("this host cannot have network {network}: {why}")]
+    #[error("cannot set up network {network} on this host: {why}")]
     Refused { network: ShortName, why: String },
-    #[error("this host has neither the bridge of network {0} nor another network card for its VLAN")]
+    #[error("this host has no bridge for network {0} and no other network card for its VLAN")]
     NoCard(ShortName),
-    #[error("the networks of this host cannot be set up: {0}")]
+    #[error("cannot set up the networks of this host: {0}")]
     Failed(String),
-    #[error("the networks of this host were not ready within {} s", READY_WITHIN.as_secs())]
+    #[error("network setup on this host timed out after {} s", READY_WITHIN.as_secs())]
     Late,
 }
 
@@ -168,7 +168,7 @@ impl Networks {
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = match &self.state.borrow().outcome {
             Ok(applied) => applied.warnings.clone(),
-            Err(why) => vec![format!("networks of VMs cannot be set up: {why}")],
+            Err(why) => vec![format!("cannot set up VM networks: {why}")],
         };
         warnings.extend(self.port_warnings.borrow().iter().cloned());
         warnings
@@ -282,7 +282,7 @@ impl Keeper {
                 has_applied = true;
                 let outcome = self.net.apply(&wanted).await.map_err(|error| chain(&error));
                 if let Err(error) = &outcome {
-                    tracing::warn!(%error, "the networks of this host cannot be set up");
+                    tracing::warn!(%error, "failed to set up the networks of this host");
                 }
                 let again = match &outcome {
                     Err(_) => Some(TRY_AGAIN),
@@ -459,7 +459,7 @@ impl Addresses {
             .map(|found| found.ip())
             .collect();
         if found.is_empty() && last.is_none_or(|(known, _)| known.is_some()) {
-            tracing::warn!(%address, "the address of a host cannot be resolved: private networks may not reach it");
+            tracing::warn!(%address, "cannot resolve the address of a host: it might be unreachable on private networks");
         }
         // A name may have several addresses, in any order. Changing the tunnel each time would interrupt VMs.
         let found = known

@@ -33,15 +33,16 @@ impl Provisioner {
             kept.is_some_and(|kept| kept.value.raw_volumes.contains(&volume))
         });
         let (from, why) = match owner {
-            Some(name) => (name, "that VM is not deleted, or something of it is left"),
+            Some(name) => (name, "that VM still exists or is not fully deleted"),
             None if was_raw && disk.format != DiskFormat::Raw => (
                 from.to_string(),
-                "it is raw, and the format of a volume cannot change: add format=raw",
+                "the volume is raw, and its format cannot be changed: add format=raw",
             ),
             None if is_there => return Ok(()),
             None => (
                 from.to_string(),
-                "this host does not have it. It may lie on another host, or another VM has taken it over",
+                "the volume was not found on this host. It might be on another host, or belong to \
+                 another VM now",
             ),
         };
         Err(StartError::NotKept { volume, from, why })

@@ -50,7 +50,7 @@ pub enum VolumeError {
     Silent(#[from] Silence),
     #[error(transparent)]
     Pool(#[from] PoolError),
-    #[error("the access to its pool broke off: try again")]
+    #[error("access to the pool was interrupted: try again")]
     Stopped(#[from] JoinError),
 }
 

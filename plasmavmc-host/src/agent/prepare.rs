@@ -128,13 +128,16 @@ pub enum StartError {
     Accelerator(#[from] accel::Refusal),
     #[error(transparent)]
     Taps(#[from] TapError),
-    #[error("it cannot be connected to the network card {card} of this host")]
+    #[error("cannot connect the VM to network card {card} of this host")]
     Card {
         card: CardName,
         #[source]
         source: NetError,
     },
-    #[error("it uses the network card {card} of this host directly, and only a new link gets other rules")]
+    #[error(
+        "the VM is attached directly to network card {card} of this host, and the rules of such a \
+         link cannot be changed while it is in use"
+    )]
     Linked { card: CardName },
     #[error(transparent)]
     Networks(#[from] NetworkError),
@@ -143,8 +146,9 @@ pub enum StartError {
     #[error(transparent)]
     Pool(#[from] PoolError),
     #[error(
-        "{volume} is not there: this VM has data in {}, which is missing. Is the right file system mounted? If it is lost, \
-         restore it there, or give the disk another volume name to begin with a new one",
+        "{volume} not found: {}, which holds data of this VM, is missing. Check that the correct \
+         file system is mounted. If the file is lost, restore it, or specify another volume name \
+         to start with a new disk",
         path.display()
     )]
     VolumeGone { volume: Volume, path: PathBuf },
@@ -154,21 +158,21 @@ pub enum StartError {
         from: String,
         why: &'static str,
     },
-    #[error("the copies of its disks: {0}")]
+    #[error("disk replication: {0}")]
     Copies(String),
     #[error(transparent)]
     Migration(#[from] MigrationError),
-    #[error("it cannot be claimed")]
+    #[error("cannot claim the disks of the VM")]
     Claim(#[source] ClaimError),
-    #[error("its disks cannot be made ready: {0}")]
+    #[error("cannot prepare the disks: {0}")]
     Image(ImageError),
-    #[error("the accelerator cannot be tried: {0}")]
+    #[error("cannot test the accelerator: {0}")]
     Trial(#[from] accel::TrialError),
     #[error(transparent)]
     KvmLost(accel::AccelError),
-    #[error("{0}; it goes on when that answers")]
+    #[error("{0}; waiting for the storage to recover")]
     Silent(#[from] Silence),
-    #[error("what it needs was not ready within {} s", .within.as_secs())]
+    #[error("preparing the VM timed out after {} s", .within.as_secs())]
     NotReady { within: Duration },
     #[error(transparent)]
     Machine(MachineError),
@@ -336,7 +340,7 @@ impl Provisioner {
         // The guard has to know where a later host claims the VM, even if this one never gets to write its own claim.
         let (id, pools) = (start.id, self.pools.shared_below(&start.spec));
         let claims = tokio::task::spawn_blocking(move || claims::directories(&pools, id)).await;
-        let claims = claims.map_err(|stopped| self.stopped("look at", stopped))?;
+        let claims = claims.map_err(|stopped| self.stopped("access", stopped))?;
         let claims = claims.map_err(StartError::Claim)?;
         let lease = start.leased.map(|incarnation| Lease { incarnation, claims });
         self.plan_with(start, facts, placed, lease).await
@@ -412,7 +416,7 @@ impl Provisioner {
         let (claimant, pools) = (Arc::clone(&self.claimant), self.pools.shared_below(spec));
         let claim = tokio::task::spawn_blocking(move || claimant.claim(&pools, id, incarnation));
         let claims = claim.await.map_err(|stopped| {
-            let (what, path) = ("claim it below", self.config.state.clone());
+            let (what, path) = ("create a claim in", self.config.state.clone());
             let source = stopped.into();
             StartError::Claim(ClaimError::Io { what, path, source })
         })?;
@@ -439,19 +443,19 @@ impl Provisioner {
         let vars = self.uefi_vars_of(id);
         match tokio::fs::remove_file(&vars).await {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                tracing::warn!(file = %vars.display(), %error, "the variables of a deleted VM stay behind");
+                tracing::warn!(file = %vars.display(), %error, "failed to remove the UEFI variables of a deleted VM");
             }
             _ => {}
         }
         for (place, pool) in self.pools.one_by_one() {
             // A thread that accesses hanging storage is blocked, and lost for other work.
             if let Err(silence) = self.storage.answers(&[place]).await {
-                tracing::warn!(vm = %id, %silence, "what a deleted VM left there stays behind");
+                tracing::warn!(vm = %id, %silence, "failed to remove the files of a deleted VM");
                 continue;
             }
             let forgets = tokio::task::spawn_blocking(move || forget_in(&pool, id, gives_up_disks));
             if tokio::time::timeout(FORGET_WITHIN, forgets).await.is_err() {
-                tracing::warn!(vm = %id, "what a deleted VM left in a pool goes when its storage answers");
+                tracing::warn!(vm = %id, "the files of a deleted VM will be removed when their pool responds");
             }
         }
     }
@@ -463,7 +467,7 @@ fn forget_in(pools: &Pools, id: VmId, gives_up_disks: bool) {
     }
     for (_, pool) in pools.shared() {
         if let Err(error) = claims::forget(pool, id) {
-            tracing::warn!(pool = %pool.display(), vm = %id, %error, "the claims of a deleted VM stay behind");
+            tracing::warn!(pool = %pool.display(), vm = %id, %error, "failed to remove the claims of a deleted VM");
         }
     }
 }

@@ -52,14 +52,14 @@ impl Provisioner {
             let places = (places.as_slice(), earlier.as_slice());
             find_or_create(places, kept.as_deref(), &pool, wanted)
         });
-        let found = found.await.map_err(|stopped| self.stopped("look at", stopped))?;
+        let found = found.await.map_err(|stopped| self.stopped("access", stopped))?;
         let (found, is_new) = found.map_err(|source| {
             let (what, path) = ("make", state);
             StartError::Image(ImageError::Io { what, path, source })
         })?;
         if is_new && !start.made.is_empty() {
             let (vm, state) = (start.id, found.display());
-            tracing::warn!(%vm, %state, "there is no state of its TPM: the VM gets a new TPM");
+            tracing::warn!(%vm, %state, "TPM state not found; creating a new TPM");
         }
         Ok(Some(found))
     }

@@ -27,12 +27,13 @@ impl Provisioner {
         match keep_uefi_vars(firmware, &file, &earlier).await? {
             UefiVars::New if !start.made.is_empty() && file != on_host => {
                 let (vm, file) = (start.id, file.display());
-                tracing::warn!(%vm, %file, "there are no UEFI variables: the VM gets new ones, without boot entries");
+                tracing::warn!(%vm, %file, "UEFI variables not found; creating new ones without boot entries");
             }
             UefiVars::Kept | UefiVars::New => {}
             UefiVars::Unfit => {
                 let (vm, file) = (start.id, file.display());
-                tracing::warn!(%vm, %file, "the UEFI firmware here cannot use these variables: the VM gets others");
+                tracing::warn!(%vm, %file, "UEFI variables are incompatible with the firmware of this host; using \
+                     different ones");
                 keep_uefi_vars(firmware, &on_host, &[]).await?;
                 return Ok(Some(on_host));
             }

@@ -167,7 +167,7 @@ pub async fn protect_bases(spec: &VmSpec, placed: &Placed) {
         if let Some(image) = image.filter(|image| image.medium == Medium::File)
             && let Err(error) = protect(&image.path).await
         {
-            tracing::warn!(file = %image.path.display(), %error, "disks are clones of it, and it can still be written");
+            tracing::warn!(file = %image.path.display(), %error, "failed to write-protect a base image");
         }
     }
 }

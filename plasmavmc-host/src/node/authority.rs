@@ -16,7 +16,7 @@ pub async fn answer(place: &Host, request: &AuthorityRequest) -> Result<Authorit
         let offered = Authority::from_pem(&request.ca_certificate, &request.ca_key);
         let offered = offered.map_err(|problem| ApiError::Field {
             field: "ca_key".to_owned(),
-            problem: format!("is refused: {problem}"),
+            problem: format!("was rejected: {problem}"),
         })?;
         place.backend.catch_up().await?;
         accept(place, offered)?;

@@ -62,7 +62,7 @@ async fn open(
     let end = async move {
         tokio::select! {
             () = stop.cancelled() => ApiError::Stopping,
-            () = async { while attached.next().await.is_some() {} } => no_connection(&called, "its QEMU has ended"),
+            () = async { while attached.next().await.is_some() {} } => no_connection(&called, "QEMU exited"),
         }
     };
     match target {
@@ -89,8 +89,8 @@ async fn reach_port(place: &Host, vm: VmId, called: &str, port: u16) -> Result<T
     };
     reached.map_err(|error| {
         let kind = error.kind();
-        let remedy = format!("is the service running? Check on the console of {called}");
-        no_connection(called, &format!("nothing answers at port {port} ({kind}); {remedy}"))
+        let remedy = format!("check on the console of {called} that the service is running");
+        no_connection(called, &format!("port {port} is unreachable ({kind}); {remedy}"))
     })
 }
 
@@ -99,10 +99,13 @@ fn address_of(view: &ClusterView, host: HostId, vm: VmId) -> Result<Ipv4Addr, St
     let record = view.vms.get(&vm).and_then(|vm| vm.record.as_ref());
     let address = record.and_then(|record| record.value.spec().nics.iter().find_map(|nic| nic.address));
     address.ok_or_else(|| {
-        let way = "it has no card in a private network; connect directly to the address that your router gave it \
-                   (the list of VMs shows it once the guest agent answers)";
+        let way = "the VM has no network card in a private network; connect directly to the address \
+             assigned by your router (shown in the VM list once the guest agent responds)";
         match shares_its_card(view, host, vm) {
-            Some(host) => format!("{way}, but not from {host}: a host does not reach a VM on its own network card"),
+            Some(host) => format!(
+                "{way}, but not from {host}: a host cannot reach a VM that is attached directly \
+                 to the host's network card"
+            ),
             None => way.to_owned(),
         }
     })
@@ -141,7 +144,7 @@ fn relay(
             reason = end => reason,
             copied = copy(guest, first.data, input, &sender) => match copied {
                 Ok(()) => return,
-                Err(error) => no_connection(&first.id, &format!("the connection broke ({})", error.kind())),
+                Err(error) => no_connection(&first.id, &format!("the connection was lost ({})", error.kind())),
             },
         };
         // A client that has disconnected needs no reason.

@@ -41,7 +41,7 @@ pub fn here(
         let reason = tokio::select! {
             () = sender.closed() => return,
             () = stop.cancelled() => ApiError::Stopping,
-            () = show(attached, first.no_history, &sender) => no_console(&called, "its QEMU has ended"),
+            () = show(attached, first.no_history, &sender) => no_console(&called, "QEMU exited"),
             error = type_in(keyboard, typed, input) => no_console(&called, &error.to_string()),
         };
         // A client that has disconnected needs no reason.

@@ -68,7 +68,7 @@ fn format_of(number: i32) -> Result<SourceFormat, ApiError> {
         Ok(ImageFormat::Iso) => Ok(SourceFormat::Iso),
         Err(_) => Err(ApiError::Field {
             field: "format".to_owned(),
-            problem: format!("is {number}, which means nothing to this version"),
+            problem: format!("is {number}, which this version does not support"),
         }),
     }
 }
@@ -164,8 +164,8 @@ fn refuse_taken(
     replace: bool,
 ) -> Result<(), ApiError> {
     let what = match backend.cache.read(|view| is_from_elsewhere(view, name, source)) {
-        true => "there is an image of that name from somewhere else",
-        false if images.catalogue().find(name).is_some() => "a publisher offers an image of that name",
+        true => "an image with that name already exists from a different source",
+        false if images.catalogue().find(name).is_some() => "that name belongs to an image in the catalogue",
         false => return Ok(()),
     };
     match replace {
@@ -186,7 +186,7 @@ pub async fn import(
 ) -> Result<api::Operation, ApiError> {
     let missing = || ApiError::Field {
         field: "file".to_owned(),
-        problem: "is missing: the first message says what the file is".to_owned(),
+        problem: "is required: the first message must describe the file".to_owned(),
     };
     let first = next(&mut sent).await?.ok_or_else(missing)?;
     let file: ImportedFile = first.file.ok_or_else(missing)?;

@@ -70,7 +70,7 @@ pub(super) async fn delete_here(place: &Host, request: &DeleteVolumeRequest) -> 
         Ok::<_, ApiError>(is_gone(view, vm))
     })?;
     if place.backend.cache.problems() > 0 {
-        let why = "its host cannot read all records, which a newer version has written: update its server first";
+        let why = "its host cannot read some records written by a newer version: upgrade that host first";
         return Err(stays(&volume, Code::FailedPrecondition, why.to_owned()));
     }
     volumes.remove(&volume, vm, is_gone).await.map_err(failed)?;

@@ -73,7 +73,9 @@ pub fn last_lines(output: &[u8]) -> String {
 pub async fn installed() -> Result<Installed, PackageError> {
     let mut query = command("dpkg-query");
     query.args(["--show", "--showformat=${Version} ${db:Status-Status}", NAME]);
-    let said = run("dpkg does not know it", &mut query).await.unwrap_or_default();
+    let said = run("the package is not installed", &mut query)
+        .await
+        .unwrap_or_default();
     let (version, status) = said.split_once(' ').ok_or(PackageError::NotPackaged)?;
     Ok(Installed {
         version: version.to_owned(),
@@ -83,7 +85,7 @@ pub async fn installed() -> Result<Installed, PackageError> {
 
 pub async fn field(package: &Path, name: &str) -> Result<String, PackageError> {
     run(
-        "the file is no Debian package",
+        "the file is not a Debian package",
         command("dpkg-deb").arg("--field").arg(package).arg(name),
     )
     .await
@@ -92,23 +94,29 @@ pub async fn field(package: &Path, name: &str) -> Result<String, PackageError> {
 /// Also if that cannot be told.
 pub async fn is_older(version: &str, than: &str) -> bool {
     let mut compare = command("dpkg");
-    run("it is older", compare.args(["--compare-versions", version, "ge", than]))
-        .await
-        .is_err()
+    run(
+        "the version is older",
+        compare.args(["--compare-versions", version, "ge", than]),
+    )
+    .await
+    .is_err()
 }
 
 pub async fn simulate_install(package: &Path) -> Result<(), PackageError> {
     let mut install = command("apt-get");
     install.arg("--simulate").args(INSTALL).arg(package);
-    run("it could not install the package", &mut install).await.map(drop)
+    run("the package cannot be installed", &mut install).await.map(drop)
 }
 
 pub async fn unpack(package: &Path, directory: &Path) -> Result<(), PackageError> {
     let mut extract = command("dpkg-deb");
     extract.arg("--extract").args([package, directory]);
-    run("the package is damaged, or there is no room to unpack it", &mut extract)
-        .await
-        .map(drop)
+    run(
+        "the package is corrupt, or there is not enough space to unpack it",
+        &mut extract,
+    )
+    .await
+    .map(drop)
 }
 
 /// Whether a server runs on this system, and understands the settings of this host.
@@ -116,7 +124,9 @@ pub async fn try_server(program: &Path) -> Result<(), PackageError> {
     let settings = std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("PLASMAVMC_"));
     let mut server = command(program);
     server.envs(settings).arg("--check-config");
-    run("the new server would not start there", &mut server).await.map(drop)
+    run("the new server would fail to start on the host", &mut server)
+        .await
+        .map(drop)
 }
 
 /// The process outlives this server, and holds the lock until it has written its exit status.

@@ -43,25 +43,32 @@ const EXIT_STATUS: &str = "exit-status";
 
 #[derive(Debug, thiserror::Error)]
 pub enum PackageError {
-    #[error("its settings forbid upgrades through the cluster (no_remote_upgrade): install the package there by hand")]
+    #[error(
+        "remote upgrades are disabled (no_remote_upgrade): install the package on the host \
+         manually"
+    )]
     Forbidden,
-    #[error("its server does not come from the Debian package: upgrade it in the way it was installed")]
+    #[error(
+        "the server was not installed from the Debian package: upgrade it the same way it was \
+         installed"
+    )]
     NotPackaged,
-    #[error("it is installing a package: wait for the end of that")]
+    #[error("a package installation is in progress: wait for it to finish")]
     Installing,
-    #[error("the package has not arrived in full, or has another SHA-256 than was announced")]
+    #[error("the package is incomplete, or its SHA-256 does not match")]
     Damaged,
-    #[error("the package was not sent to it")]
+    #[error("the package was not uploaded to the host")]
     NotSent,
-    #[error("the file is the package {0}, not plasmavmc")]
+    #[error("the file contains package {0}, not plasmavmc")]
     Foreign(String),
     #[error(
-        "it has version {has}, and {offered} is older: an older server may not understand what the cluster has stored"
+        "cannot downgrade from version {has} to {offered}: an older server might be unable to \
+         read the cluster state"
     )]
     Older { has: String, offered: String },
     #[error("{what}: {said}")]
     Program { what: &'static str, said: String },
-    #[error("it cannot keep the package: {0}")]
+    #[error("cannot store the package: {0}")]
     Io(#[from] io::Error),
 }
 
@@ -186,10 +193,7 @@ impl Packages {
             (Some(_), _) => {
                 let log = directory.join(LOG);
                 let said = debian::last_lines(&fs::read(&log).unwrap_or_default());
-                (
-                    State::Failed,
-                    format!("apt-get has failed: {said} (more in {})", log.display()),
-                )
+                (State::Failed, format!("apt-get failed: {said} (see {})", log.display()))
             }
         };
         Ok(told(state, &checked.version, problem))
@@ -201,18 +205,20 @@ impl Packages {
             .await
             .is_ok_and(|it| it.version == package.version && it.is_configured)
         {
-            return Ok(Some("the package is not set up".to_owned()));
+            return Ok(Some("the package is not configured".to_owned()));
         }
         if digest("/proc/self/exe".into()).await? != package.server {
-            return Ok(Some("its server still runs the old program: restart it".to_owned()));
+            return Ok(Some(
+                "the server is still running the old version: restart it".to_owned(),
+            ));
         }
         let Some(kvm) = &self.kvm else { return Ok(None) };
         let runs = match kvm.guard_client.pid().await {
             Ok(None) => return Ok(None),
             Ok(Some(pid)) => digest(format!("/proc/{pid}/exe").into()).await.ok(),
-            Err(error) => return Ok(Some(format!("its guard does not answer: {}", chain(&error)))),
+            Err(error) => return Ok(Some(format!("the guard is not responding: {}", chain(&error)))),
         };
-        Ok((runs.as_ref() != Some(&package.guard)).then(|| "its guard still runs the old program".to_owned()))
+        Ok((runs.as_ref() != Some(&package.guard)).then(|| "the guard is still running the old version".to_owned()))
     }
 }
 

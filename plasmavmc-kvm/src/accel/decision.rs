@@ -80,19 +80,19 @@ impl Outcome {
     /// One sentence for users, without a full stop.
     pub fn sentence(&self) -> String {
         match self {
-            Outcome::Ran => "KVM ran the trial guest".to_owned(),
-            Outcome::NoDevice { problem } => format!("/dev/kvm cannot be opened: {problem}"),
+            Outcome::Ran => "the KVM test passed".to_owned(),
+            Outcome::NoDevice { problem } => format!("cannot open /dev/kvm: {problem}"),
             Outcome::TooSlow { after } => format!(
-                "/dev/kvm opens, but a guest of 400 bytes was not through within {} ms (usual where virtualisation is \
-                 nested or switched off one level below)",
+                "the KVM test timed out after {} ms (common when hardware virtualization is \
+                 nested, or disabled in the outer hypervisor)",
                 after.as_millis()
             ),
-            Outcome::Miscomputed => "/dev/kvm opens, but the trial guest computed something wrong".to_owned(),
-            Outcome::Reset => "/dev/kvm opens, but the trial guest's CPU reset itself in 64-bit mode".to_owned(),
+            Outcome::Miscomputed => "the KVM test returned a wrong result".to_owned(),
+            Outcome::Reset => "the KVM test failed with a CPU reset in 64-bit mode".to_owned(),
             Outcome::QemuEnded { how, said } if said.is_empty() => {
-                format!("/dev/kvm opens, but QEMU ended with it ({how})")
+                format!("QEMU exited during the KVM test ({how})")
             }
-            Outcome::QemuEnded { how, said } => format!("/dev/kvm opens, but QEMU ended with it ({how}): {said}"),
+            Outcome::QemuEnded { how, said } => format!("QEMU exited during the KVM test ({how}): {said}"),
         }
     }
 }
@@ -100,9 +100,9 @@ impl Outcome {
 /// Why no accelerator can be chosen.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    #[error("accel = {word:?} is unknown: write kvm, tcg or auto")]
+    #[error("invalid accel = {word:?}: expected kvm, tcg or auto")]
     UnknownWord { word: String },
-    #[error("this host's CPU is of the architecture {architecture}: VMs run on x86_64 hosts only")]
+    #[error("CPU architecture {architecture} is not supported: VMs run on x86_64 hosts only")]
     Architecture { architecture: String },
     #[error("accel = kvm, but {sentence}: repair KVM on this host, or set accel = auto or tcg")]
     KvmUnusable { sentence: String },
@@ -130,7 +130,7 @@ pub fn check_architecture(architecture: &str) -> Result<(), Refusal> {
 pub fn without_trial(wanted: Wanted) -> Option<Decision> {
     (wanted == Wanted::Tcg).then(|| Decision {
         accelerator: Accelerator::Tcg,
-        reason: "TCG: the configuration says accel = tcg".to_owned(),
+        reason: "emulation is configured (accel = tcg)".to_owned(),
     })
 }
 
@@ -148,7 +148,7 @@ pub fn decide(wanted: Wanted, outcome: &Outcome) -> Result<Decision, Refusal> {
         (_, Wanted::Kvm) => Err(Refusal::KvmUnusable { sentence }),
         (_, Wanted::Auto | Wanted::Tcg) => Ok(Decision {
             accelerator: Accelerator::Tcg,
-            reason: format!("TCG: {sentence}"),
+            reason: sentence,
         }),
     }
 }
@@ -183,7 +183,7 @@ mod tests {
         for outcome in failures() {
             let decision = decide(Wanted::Auto, &outcome).unwrap();
             assert_eq!(decision.accelerator, Accelerator::Tcg, "{outcome:?}");
-            assert!(decision.reason.contains("/dev/kvm"), "{}", decision.reason);
+            assert_eq!(decision.reason, outcome.sentence());
         }
     }
 

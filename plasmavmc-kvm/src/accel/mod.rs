@@ -63,7 +63,7 @@ pub enum AccelError {
     Refused(#[from] Refusal),
     #[error(transparent)]
     Trial(#[from] TrialError),
-    #[error("KVM has worked on this host, but now {0}. It is tried again; to emulate guests instead, set accel = tcg")]
+    #[error("KVM stopped working on this host: {0}. Retrying; to emulate VMs instead, set accel = tcg")]
     Lost(String),
 }
 
@@ -138,7 +138,7 @@ async fn outcome(question: Question<'_>, memory: &Path) -> Result<(Outcome, bool
     if let Some((boot_id, key)) = boot_and_key
         && let Err(error) = remembered::remember(memory, &boot_id, key, tried).and_then(mark)
     {
-        tracing::warn!(file = %memory.display(), %error, "the outcome of the KVM trial is not kept: the next start repeats it");
+        tracing::warn!(file = %memory.display(), %error, "failed to save the KVM test result; the test will run again at the next start");
     }
     Ok((outcome, false))
 }

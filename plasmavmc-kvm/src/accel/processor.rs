@@ -52,7 +52,8 @@ pub async fn processor(program: &Path, accelerator: Accelerator, memory: &Path) 
         return Ok(known);
     }
     let answers = timeout(ANSWERS_WITHIN, ask(program, &machine)).await??;
-    let processor = read(&answers, accelerator).ok_or_else(|| io::Error::other("QEMU does not tell its CPU models"))?;
+    let processor =
+        read(&answers, accelerator).ok_or_else(|| io::Error::other("QEMU did not report its CPU models"))?;
     if let Some((boot, key)) = boot_and_key {
         // Otherwise QEMU is asked again at the next start of the server.
         let _ = remembered::remember(memory, &boot, key, processor.clone());

@@ -39,11 +39,11 @@ const MAX_COMPLAINT_BYTES: u64 = 4096;
 /// The trial itself could not be run; this says nothing about the accelerator.
 #[derive(Debug, thiserror::Error)]
 pub enum TrialError {
-    #[error("cannot write the trial guest's firmware to a temporary file: check that {} is writable", std::env::temp_dir().display())]
+    #[error("cannot write the KVM test firmware to a temporary file: check that {} is writable", std::env::temp_dir().display())]
     Firmware { source: io::Error },
     #[error("cannot start {program}: install QEMU (qemu-system-x86), or correct the path")]
     Start { program: String, source: io::Error },
-    #[error("cannot wait for the trial guest")]
+    #[error("failed to wait for the KVM test")]
     Wait { source: io::Error },
 }
 

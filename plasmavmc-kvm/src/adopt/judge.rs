@@ -74,10 +74,10 @@ pub fn judge(evidence: &Evidence) -> Verdict {
 
 fn problem_of(directory: &DirectoryEvidence) -> String {
     match directory {
-        DirectoryEvidence::Absent => "its runtime directory is gone".to_owned(),
+        DirectoryEvidence::Absent => "its runtime directory is missing".to_owned(),
         DirectoryEvidence::Present { record, .. } => match record {
-            RecordEvidence::None => "its record is gone".to_owned(),
-            RecordEvidence::Of(attempt) => format!("its record is of attempt {attempt}"),
+            RecordEvidence::None => "its record is missing".to_owned(),
+            RecordEvidence::Of(attempt) => format!("its record belongs to attempt {attempt}"),
             RecordEvidence::Unusable(problem) => problem.clone(),
         },
     }
@@ -139,7 +139,7 @@ mod tests {
         let ended = Verdict::Ended(key(), ExitReason::Exited { code: 0 });
         check(Some(exited()), Some((false, ours())), &[], &ended);
         check(Some(exited()), None, &[], &ended);
-        let other = format!("its record is of attempt {}", attempt(2));
+        let other = format!("its record belongs to attempt {}", attempt(2));
         check(
             Some(Phase::Running),
             Some((true, RecordEvidence::Of(attempt(2)))),
@@ -156,7 +156,7 @@ mod tests {
             Some(Phase::Running),
             None,
             &[],
-            &unknown("its runtime directory is gone"),
+            &unknown("its runtime directory is missing"),
         );
         check(None, Some((true, ours())), &[77], &Verdict::Orphans(vec![77]));
         check(None, None, &[77], &Verdict::Orphans(vec![77]));

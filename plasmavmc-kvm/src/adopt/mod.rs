@@ -28,9 +28,9 @@ use crate::runtime::{Found, RuntimeDirectory, RuntimeError, scan};
 
 #[derive(Debug, thiserror::Error)]
 pub enum AdoptError {
-    #[error("what runs on this host cannot be found out")]
+    #[error("cannot list the VM processes on this host")]
     GuardClient(#[from] GuardClientError),
-    #[error("the runtime directories cannot be read")]
+    #[error("cannot read the runtime directories")]
     Runtime(#[from] RuntimeError),
 }
 
@@ -172,11 +172,11 @@ async fn settle(
             inheritance.cleared.push(vm);
         }
         (Verdict::Unknown { key, problem }, ..) => {
-            let text = format!("attempt {} runs, but {problem}", key.attempt);
+            let text = format!("attempt {} is running, but {problem}", key.attempt);
             inheritance.left_alone.insert(vm, text);
         }
         (Verdict::Orphans(pids), ..) => {
-            let text = format!("processes {pids:?} carry its id, and no guard holds them");
+            let text = format!("processes {pids:?} have the ID of the VM but are not supervised by a guard");
             inheritance.left_alone.insert(vm, text);
         }
         (Verdict::Locked, ..) => {

@@ -161,7 +161,7 @@ fn write_kernel(boot: &DirectBoot, arguments: &mut Arguments) -> Result<(), Refu
         if text.contains(',') {
             // For a multiboot kernel, QEMU parses it as a list of files.
             let text = text.to_owned();
-            let problem = "has a comma, which an initrd's path must not have";
+            let problem = "contains a comma (not allowed in an initrd path)";
             return Err(Refused::new(field, Reason::UnsafeText { text, problem }));
         }
         arguments.plain("-initrd", text);

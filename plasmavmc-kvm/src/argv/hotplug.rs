@@ -42,8 +42,8 @@ pub fn plug_disk(
     let attachment = match disk.bus {
         DiskBus::VirtioBlk => Attachment::Pci(slots.take(machine, PluggedKind::Disk, &disk.name, &field)?),
         DiskBus::VirtioScsi if has_scsi => Attachment::Scsi(None),
-        DiskBus::VirtioScsi => return Err(refuse("the VM started without a SCSI controller; virtio_blk works")),
-        DiskBus::Sata => return Err(refuse("SATA disks are found at boot only; virtio_blk works")),
+        DiskBus::VirtioScsi => return Err(refuse("the VM started without a SCSI controller; use virtio_blk")),
+        DiskBus::Sata => return Err(refuse("SATA disks are only detected at boot; use virtio_blk")),
     };
     Ok(DiskPlug {
         nodes: nodes.into_iter().map(super::option::Object::into_value).collect(),
@@ -73,7 +73,8 @@ pub fn plug_nic(
 ) -> Result<NicPlug, Refused> {
     let field = format!("nics[{}]", nic.name);
     if nic.model != NicModel::Virtio {
-        let problem = "only virtio cards are; the others need I/O space that was given away at boot";
+        let problem = "only virtio cards support hotplug; other models need I/O space that is assigned at \
+             boot";
         return Err(Refused::new(
             format!("{field}.model"),
             Reason::NotHotPluggable { problem },

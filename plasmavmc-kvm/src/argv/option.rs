@@ -83,7 +83,7 @@ pub(super) fn path_text<'a>(field: &str, path: &'a Path) -> Result<&'a str, Refu
     };
     let text = path.to_str().ok_or_else(|| refuse("is not UTF-8"))?;
     if text.contains(char::is_control) {
-        Err(refuse("has a control character"))
+        Err(refuse("contains a control character"))
     } else if !path.is_absolute() {
         // QEMU resolves paths in its runtime directory, and would parse `nbd:...` as a protocol.
         Err(refuse("is not an absolute path"))

@@ -4,7 +4,7 @@
 
 /// A line exceeds the limit. The stream cannot be parsed any more: close it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a line of more than {limit} bytes without an end")]
+#[error("line exceeds {limit} bytes")]
 pub struct LineTooLong {
     pub limit: usize,
 }

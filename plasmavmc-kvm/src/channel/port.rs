@@ -50,10 +50,10 @@ pub struct ChannelState {
 pub enum SendError {
     #[error("QEMU is not connected to {path:?}")]
     NotConnected { path: PathBuf },
-    #[error("nothing could be written to {path:?} within {} s: nobody in the guest reads", after.as_secs_f32())]
+    #[error("writing to {path:?} timed out after {} s: the guest is not reading", after.as_secs_f32())]
     NotSent { path: PathBuf, after: Duration },
     /// The rest follows, unless the session ends.
-    #[error("only {written} bytes could be written to {path:?} within {} s: nobody in the guest reads", after.as_secs_f32())]
+    #[error("only {written} bytes could be written to {path:?} within {} s: the guest is not reading", after.as_secs_f32())]
     Unfinished {
         path: PathBuf,
         written: usize,
@@ -61,9 +61,9 @@ pub enum SendError {
     },
     #[error("QEMU disconnected from {path:?} after {written} bytes of the frame")]
     Disconnected { path: PathBuf, written: usize },
-    #[error("a frame of {bytes} bytes is too long for a channel; at most {limit} are sent")]
+    #[error("a frame of {bytes} bytes exceeds the channel limit of {limit}")]
     TooLong { bytes: usize, limit: usize },
-    #[error("the channel {path:?} is closed on this side")]
+    #[error("the channel {path:?} was closed by the server")]
     Closed { path: PathBuf },
 }
 

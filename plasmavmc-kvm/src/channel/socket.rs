@@ -23,17 +23,23 @@ const BACKLOG: i32 = 4;
 /// Why connecting to a socket or listening at it failed.
 #[derive(Debug, thiserror::Error)]
 pub enum SocketError {
-    #[error("the socket path {path:?} has no file name; give the path of the socket itself")]
+    #[error("the socket path {path:?} has no file name; specify the path of the socket itself")]
     NoName { path: PathBuf },
-    #[error("the socket name in {path:?} is too long; at most {limit} bytes fit, whatever the directory is")]
+    #[error(
+        "the socket name in {path:?} is too long; the limit is {limit} bytes, excluding the \
+         directory"
+    )]
     NameTooLong { path: PathBuf, limit: usize },
-    #[error("there is no socket {path:?}; its process has not made it yet, or is gone")]
+    #[error("socket {path:?} not found; its process has not created it yet or has exited")]
     Missing { path: PathBuf },
-    #[error("nobody listens at the socket {path:?}; the process that made it has ended")]
+    #[error("connection to socket {path:?} refused; its process has exited")]
     Refused { path: PathBuf },
-    #[error("the process at the socket {path:?} accepts nobody; it hangs, is stopped, or serves somebody else")]
+    #[error(
+        "socket {path:?} is not accepting connections; its process is hung, stopped, or serving \
+         another client"
+    )]
     NotAccepting { path: PathBuf },
-    #[error("{path:?} is in the way of a socket and is none itself; move it away")]
+    #[error("{path:?} already exists and is not a socket; move it away")]
     NotASocket { path: PathBuf },
     #[error("cannot {action} the socket {path:?}")]
     Io {
@@ -131,7 +137,7 @@ pub(crate) struct Listener {
 impl Listener {
     /// Listens at `path`, and atomically replaces an old socket there.
     pub fn bind(path: &Path, owner: Option<SocketOwner>) -> Result<Self, SocketError> {
-        const ACTION: &str = "listen at";
+        const ACTION: &str = "listen on";
         let name = path
             .file_name()
             .ok_or_else(|| SocketError::NoName { path: path.to_owned() })?;

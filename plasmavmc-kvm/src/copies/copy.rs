@@ -306,7 +306,10 @@ impl Copies {
             }
             let wanted: u64 = parts.iter().map(|part| part.end - part.start).sum();
             if self.nodes().await?.marked(&node, bitmap).unwrap_or_default() < wanted {
-                let (disk, problem) = (disk.clone(), "QEMU did not mark what differs".to_owned());
+                let (disk, problem) = (
+                    disk.clone(),
+                    "QEMU did not mark the differing blocks as dirty".to_owned(),
+                );
                 return Err(CopiesError::NotCopied { disk, problem });
             }
             let from = json!([{ "node": node, "name": bitmap }]);
@@ -377,7 +380,7 @@ pub(super) async fn greeted(address: SocketAddr, within: Duration) -> std::io::R
         TcpStream::connect(address).await?.read_exact(&mut said).await?;
         match said == *GREETING {
             true => Ok(()),
-            false => Err(std::io::Error::other("another program answers there")),
+            false => Err(std::io::Error::other("the peer is not an NBD server")),
         }
     };
     timeout(within, greet)

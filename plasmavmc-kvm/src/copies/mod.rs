@@ -53,9 +53,9 @@ pub enum CopiesError {
     #[error(transparent)]
     Connect(#[from] ConnectError),
     /// If QEMU did not answer, a replica may be silent: [`Copies::leave`] takes it out all the same.
-    #[error("QEMU did not do it")]
+    #[error("QEMU command failed")]
     Qmp(#[from] QmpError),
-    #[error("the storage program of replica {replica} does not answer at {address}: {problem}")]
+    #[error("the storage daemon of replica {replica} is unreachable at {address}: {problem}")]
     Unreachable {
         replica: ReplicaName,
         address: String,
@@ -63,9 +63,12 @@ pub enum CopiesError {
     },
     #[error("cannot write to the runtime directory of the VM")]
     Directory(#[from] std::io::Error),
-    #[error("the guest has written while the replica joined")]
+    #[error("the guest wrote to the disk while the replica was being attached")]
     Overtaken,
-    #[error("it is not known what the replica lacks of disk {disk}: compare or copy everything")]
+    #[error(
+        "changes to disk {disk} were not tracked for the replica: a full comparison or sync is \
+         required"
+    )]
     NotTracked { disk: ShortName },
     #[error("disk {disk} has {have_bytes} bytes, but its replica has {replica_bytes}")]
     SizeDiffers {
@@ -73,11 +76,11 @@ pub enum CopiesError {
         have_bytes: u64,
         replica_bytes: u64,
     },
-    #[error("copying disk {disk} failed: {problem}")]
+    #[error("failed to sync disk {disk}: {problem}")]
     NotCopied { disk: ShortName, problem: String },
-    #[error("nothing was copied to replica {replica} for {} s", copy::STALLED.as_secs())]
+    #[error("the sync of replica {replica} made no progress for {} s", copy::STALLED.as_secs())]
     Stalled { replica: ReplicaName },
-    #[error("the writes to disk {disk} reach {found}, but should reach the disk and these replicas: {wanted}")]
+    #[error("writes to disk {disk} go to {found}, expected the disk and these replicas: {wanted}")]
     NotAsWanted {
         disk: ShortName,
         found: String,

@@ -24,7 +24,7 @@ impl Copies {
             let failed = async {
                 loop {
                     if let Some(error) = failure_of(&next(&mut events).await, &nodes) {
-                        return format!("a write to it has failed: {error}");
+                        return format!("a write to the replica failed: {error}");
                     }
                 }
             };
@@ -33,7 +33,7 @@ impl Copies {
                 why = copies.until_silent(&nodes, patience) => why,
             };
             if let Err(error) = copies.cut(std::slice::from_ref(&name)).await {
-                tracing::warn!(%error, replica = %name, "the connection to a lost replica is not cut yet");
+                tracing::warn!(%error, replica = %name, "failed to disconnect a lost replica");
             }
             why
         }
@@ -43,12 +43,12 @@ impl Copies {
         let found = self.nodes().await.ok();
         let addresses = nodes.iter().map(|node| address_in(found.as_ref()?.file(node)?));
         let Some(addresses) = addresses.collect::<Option<Vec<SocketAddr>>>() else {
-            return "QEMU does not say where it is".to_owned();
+            return "QEMU did not report the address of the replica".to_owned();
         };
         loop {
             let probes = addresses.iter().map(|address| greeted(*address, patience));
             if let Err(error) = try_join_all(probes).await {
-                return format!("it does not answer: {error}");
+                return format!("the replica is not responding: {error}");
             }
             sleep(PROBE_EVERY).await;
         }

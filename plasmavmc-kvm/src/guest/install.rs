@@ -34,11 +34,12 @@ const STEP_WITHIN: Duration = Duration::from_secs(60);
 const REPORTS_WITHIN: Duration = Duration::from_secs(30);
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
-const DECLINED: Installed = Installed::Skipped("the guest has masked or disabled its service");
+const DECLINED: Installed = Installed::Skipped("the service is masked or disabled in the guest");
 const NO_SYSTEMD: Installed = Installed::Skipped(
-    "the guest has no systemd. Copy /usr/share/plasmavmc/guest/plasmavmc-agent from a host, and let the guest run it",
+    "the guest has no systemd. Copy /usr/share/plasmavmc/guest/plasmavmc-agent from a host and \
+     run it in the guest",
 );
-const NO_PROGRAMS: Installed = Installed::Skipped("the guest agent of QEMU may not run programs");
+const NO_PROGRAMS: Installed = Installed::Skipped("the QEMU guest agent is not allowed to run programs");
 
 /// What an installation has done.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,9 +60,9 @@ impl Installed {
     /// What was changed in the guest, if anything.
     pub fn sentence(self) -> Option<&'static str> {
         match self {
-            Self::New => Some("plasmavmc-agent is installed, and reports what the guest uses"),
-            Self::Replaced => Some("plasmavmc-agent is replaced with the version of its host"),
-            Self::Restarted => Some("plasmavmc-agent reports again"),
+            Self::New => Some("plasmavmc-agent is installed and reports guest resource usage"),
+            Self::Replaced => Some("plasmavmc-agent was replaced with the host's version"),
+            Self::Restarted => Some("plasmavmc-agent was restarted"),
             Self::Already | Self::Skipped(_) => None,
         }
     }
@@ -74,8 +75,8 @@ pub enum InstallError {
     #[error(transparent)]
     Guest(#[from] FileError),
     #[error(
-        "it did not report within {} s, so the guest is as it was before. 'journalctl -u plasmavmc-agent' in the guest \
-         shows why",
+        "the agent did not report within {} s, so the installation was rolled back. For details, \
+         run 'journalctl -u plasmavmc-agent' in the guest",
         REPORTS_WITHIN.as_secs()
     )]
     Silent,

@@ -35,7 +35,7 @@ case $1 in
     swap)
         mkdir -p "${program%/*}"
         mv -f $sent $program.new
-        [ "$(digest $program.new)" = "$2" ] || refuse 'the program has not arrived whole'
+        [ "$(digest $program.new)" = "$2" ] || refuse 'checksum mismatch in the uploaded program'
         $program.new --version >/dev/null 2>&1 || refuse 'this guest cannot execute the program'
         sync $program.new
         # If an earlier one is still kept, the one in place has never reported.

@@ -121,18 +121,18 @@ pub fn trouble_of(vm: &str, silence: Silence) -> Trouble {
     let log_in = format!("log in with 'plasmavmc vm ssh {vm}' or 'plasmavmc vm console {vm}', and run");
     match silence {
         Silence::Paused => Trouble::new(
-            "the guest does not execute now",
-            format!("'plasmavmc vm explain {vm}' says why"),
+            "the guest is not running",
+            format!("'plasmavmc vm explain {vm}' shows why"),
         ),
         Silence::NotThere => Trouble::new(
-            "no program in the guest has opened the port of the guest agent",
+            "no process in the guest has opened the guest agent port",
             format!(
                 "wait if the guest is still booting. Otherwise {log_in} 'systemctl start qemu-guest-agent'; if there \
                  is no such service, install the package qemu-guest-agent"
             ),
         ),
         Silence::Hangs => Trouble::new(
-            "the guest agent has opened its port, but does not answer",
+            "the guest agent has opened its port but is not responding",
             format!(
                 "{log_in} 'systemctl restart qemu-guest-agent'. If the whole guest hangs, 'plasmavmc vm reset {vm}' \
                  restarts it"
@@ -148,14 +148,14 @@ pub fn trouble_of(vm: &str, silence: Silence) -> Trouble {
 /// Only the port can be judged without the agent.
 pub fn silent(vm: &str, silence: Silence) -> Health {
     let trouble = trouble_of(vm, silence);
-    let unknown = || Finding::Unknown(Trouble::new("nobody can tell while the guest agent is silent", ""));
+    let unknown = || Finding::Unknown(Trouble::new("cannot be checked without the guest agent", ""));
     let port = match silence {
         Silence::Hangs | Silence::Busy => Finding::Fine,
         Silence::NotThere => Finding::Broken(trouble.clone()),
         Silence::Paused => unknown(),
     };
     let agent = match silence {
-        Silence::NotThere => Trouble::new("it does not answer", ""),
+        Silence::NotThere => Trouble::new("not responding", ""),
         Silence::Paused | Silence::Hangs | Silence::Busy => trouble,
     };
     let agent = Finding::Broken(agent);
@@ -169,7 +169,7 @@ pub fn silent(vm: &str, silence: Silence) -> Health {
 /// The agent answers, but does not run programs.
 pub fn closed(can_shut_down: bool) -> Health {
     let unknown = Trouble::new(
-        "the guest agent may not run programs, as Red Hat and its relatives set it up",
+        "the guest agent is not allowed to run programs (the default on Red Hat-based systems)",
         "to allow it, edit /etc/sysconfig/qemu-ga in the guest: add guest-exec and guest-exec-status to --allow-rpcs, \
          or remove them from BLACKLIST_RPC. Then run 'systemctl restart qemu-guest-agent' there",
     );
@@ -193,9 +193,9 @@ fn partly(unknown: &Trouble, can_shut_down: bool) -> Health {
 
 pub fn shutdown_is_blocked() -> Trouble {
     Trouble::new(
-        "the guest agent may not shut the guest down: its settings block guest-shutdown",
-        "allow guest-shutdown in the settings of the agent, /etc/qemu/qemu-ga.conf or /etc/sysconfig/qemu-ga in the \
-         guest. Then run 'systemctl restart qemu-guest-agent' there",
+        "the guest agent configuration blocks guest-shutdown",
+        "allow guest-shutdown in the agent configuration, /etc/qemu/qemu-ga.conf or \
+         /etc/sysconfig/qemu-ga in the guest. Then run 'systemctl restart qemu-guest-agent' there",
     )
 }
 
@@ -251,18 +251,18 @@ fn package(said: &Said) -> Finding {
     match said.get("package") {
         "yes" => Finding::Fine,
         "no" => Finding::Broken(Trouble::new(
-            "the package qemu-guest-agent is not installed, so the agent that answers gets no updates",
+            "the package qemu-guest-agent is not installed, so the running agent gets no updates",
             "install it in the guest, for example with 'apt install qemu-guest-agent'",
         )),
         _ => Finding::Unknown(Trouble::new(
-            "the packages of this guest cannot be listed with dpkg, rpm, pacman or apk",
+            "cannot list the packages of this guest with dpkg, rpm, pacman or apk",
             "",
         )),
     }
 }
 
 fn no_systemd() -> Finding {
-    Finding::Unknown(Trouble::new("this guest has no systemd, which this check needs", ""))
+    Finding::Unknown(Trouble::new("this check requires systemd in the guest", ""))
 }
 
 fn repaired_by_ensure(vm: &str) -> String {
@@ -286,13 +286,14 @@ fn service(vm: &str, said: &Said, repairs: &mut Vec<Repair>) -> Finding {
         "masked" | "masked-runtime" => ("masked", "unmask"),
         "disabled" => ("disabled", "enable"),
         "" => {
-            let why = format!("systemd does not say whether {service} starts at boot");
+            let why = format!("systemd did not report whether {service} starts at boot");
             return Finding::Unknown(Trouble::new(why, ""));
         }
         _ if said.get("running").is_empty() => {
             return Finding::Broken(Trouble::new(
-                "the agent that answers was not started by its service, so it may be missing after the next boot",
-                "end this agent in the guest, and run 'systemctl start qemu-guest-agent'",
+                "the running agent was not started by its service, so it might not start at the \
+                 next boot",
+                "stop this agent in the guest and run 'systemctl start qemu-guest-agent'",
             ));
         }
         _ => return Finding::Fine,
@@ -300,7 +301,7 @@ fn service(vm: &str, said: &Said, repairs: &mut Vec<Repair>) -> Finding {
     let sentence = format!("{service} is no longer {word}");
     repairs.push(systemctl(verb, service, sentence));
     Finding::Broken(Trouble::new(
-        format!("its service {service} is {word}, so the agent will be missing after the next boot"),
+        format!("service {service} is {word}, so the agent will not start at the next boot"),
         repaired_by_ensure(vm),
     ))
 }
@@ -311,13 +312,14 @@ fn shutdown(vm: &str, said: &Said, can_shut_down: bool, repairs: &mut Vec<Repair
     }
     if said.get("shutdown") == "no" {
         return Finding::Broken(Trouble::new(
-            "the guest has no program /sbin/shutdown, which the agent calls",
+            "/sbin/shutdown, which the agent calls, was not found in the guest",
             "install it in the guest, for example with 'apt install systemd-sysv'",
         ));
     }
     if said.get("shutdown") == "unsure" {
         return Finding::Unknown(Trouble::new(
-            "the guest has no program /sbin/shutdown, and only newer agents use /sbin/poweroff instead",
+            "/sbin/shutdown was not found in the guest, and only newer agents use /sbin/poweroff \
+             instead",
             "",
         ));
     }
@@ -338,16 +340,16 @@ fn systemd(vm: &str, said: &Said, repairs: &mut Vec<Repair>) -> Finding {
     }
     let needs_reload = said.get("reload") == "yes";
     if needs_reload {
-        let sentence = "systemd has read its changed files again".to_owned();
+        let sentence = "systemd reloaded its unit files".to_owned();
         repairs.push(systemctl("daemon-reload", "", sentence));
     }
     match (said.failed_units.first(), needs_reload) {
         (Some(first), _) => Finding::Broken(Trouble::new(
-            format!("units have failed: {}", said.failed_units.join(", ")),
+            format!("failed units: {}", said.failed_units.join(", ")),
             format!("'plasmavmc guest exec {vm} -- systemctl status {first}' shows why"),
         )),
         (None, true) => Finding::Broken(Trouble::new(
-            "files of units have changed since systemd read them",
+            "unit files have changed since systemd loaded them",
             repaired_by_ensure(vm),
         )),
         (None, false) => Finding::Fine,

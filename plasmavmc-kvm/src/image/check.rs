@@ -132,7 +132,7 @@ async fn files_of(layer: &Layer<'_>, path: &Path) -> Result<Vec<crate::argv::Lay
     let files = within_deadline(path, move || layers::read(&volume)).await?;
     let files = files.map_err(|error| Reason::Corrupt {
         path: path.to_owned(),
-        problem: format!("a layer cannot be read: {error}"),
+        problem: format!("cannot read a layer: {error}"),
     })?;
     Ok(if layer.intended.writes || files.len() > 1 {
         files
@@ -170,7 +170,7 @@ fn judge_qcow2(layer: &Layer, path: &Path, seen: &Look) -> Result<Qcow2Header, R
     let path_buf = || path.to_owned();
     let header = Qcow2Header::checked(path, &seen.head)?;
     if header.is_corrupt {
-        let problem = "QEMU marked it so when it found that out".to_owned();
+        let problem = "QEMU marked it as corrupt".to_owned();
         return Err(Reason::Corrupt {
             path: path_buf(),
             problem,

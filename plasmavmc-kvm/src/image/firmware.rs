@@ -112,7 +112,7 @@ async fn make_copy(from: &Path, to: &Path, is_move: bool) -> Result<(), ImageErr
         let copied = File::open(&source).and_then(|mut from| io::copy(&mut from, &mut partial.file));
         let finished = copied.and_then(|_| partial.finish());
         finished.map_err(|source| ImageError::Io {
-            what: "make",
+            what: "create",
             path: target,
             source,
         })?;

@@ -56,7 +56,7 @@ impl Qcow2Header {
     }
 
     fn read_fields(bytes: &[u8]) -> Result<Self, &'static str> {
-        const SHORT: &str = "its header is cut off";
+        const SHORT: &str = "its header is truncated";
         let version = u32_at(bytes, 4).ok_or(SHORT)?;
         // The header of version 2 ends before these fields.
         let incompatible = match version {
@@ -73,7 +73,7 @@ impl Qcow2Header {
                 let end = name_start.saturating_add(name_bytes);
                 let name = bytes
                     .get(name_start..end)
-                    .ok_or("the name of its backing file lies outside of its header")?;
+                    .ok_or("the name of its backing file is outside its header")?;
                 Some(String::from_utf8_lossy(name).into_owned())
             }
         };
@@ -127,7 +127,7 @@ pub fn guess_format(bytes: &[u8]) -> &'static str {
         return "empty";
     }
     let found = known.iter().find(|(magic, _)| bytes.starts_with(magic));
-    found.map_or("raw or something unknown", |(_, name)| name)
+    found.map_or("raw or an unknown format", |(_, name)| name)
 }
 
 fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {

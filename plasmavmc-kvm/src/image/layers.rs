@@ -51,7 +51,7 @@ pub fn read(volume: &Path) -> io::Result<Vec<Layer>> {
         let named = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
         let found = path.symlink_metadata().map_err(named)?;
         if !found.is_file() {
-            return Err(named(io::Error::other("it is not a plain file")));
+            return Err(named(io::Error::other("not a regular file")));
         }
         let below = backing_name(&path).map_err(named)?.map(PathBuf::from);
         let inode = found.ino();
@@ -61,7 +61,7 @@ pub fn read(volume: &Path) -> io::Result<Vec<Layer>> {
             None => return Ok(layers),
         }
     }
-    Err(io::Error::other(format!("it has more than {MAX_LAYERS} layers")))
+    Err(io::Error::other(format!("the disk has more than {MAX_LAYERS} layers")))
 }
 
 /// The files of one kind that a volume has, whether its chain uses them or not.

@@ -46,7 +46,7 @@ pub enum ImageError {
         path: PathBuf,
         source: io::Error,
     },
-    #[error("qemu-img could not make {}: {complaint}", path.display())]
+    #[error("qemu-img failed to create {}: {complaint}", path.display())]
     Failed { path: PathBuf, complaint: String },
 }
 
@@ -86,7 +86,7 @@ impl QemuImg {
             .into());
         }
         let Some(text) = base.to_str().filter(|_| base.is_absolute()) else {
-            let (text, problem) = (base.to_string_lossy().into_owned(), "is no absolute path in UTF-8");
+            let (text, problem) = (base.to_string_lossy().into_owned(), "is not an absolute UTF-8 path");
             return Err(refuse(Reason::UnsafeText { text, problem }).into());
         };
         self.inspect(field, base, format, medium).await.map_err(written)?;

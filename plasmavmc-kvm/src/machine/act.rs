@@ -41,7 +41,7 @@ async fn announce(hands: &Hands, action: Action) {
     // As after a live migration: five times within a second, because frames may get lost.
     let times = json!({ "initial": 50, "max": 550, "rounds": 5, "step": 100 });
     if let Err(error) = hands.command(action, "announce-self", times).await {
-        tracing::warn!(vm = %hands.key.vm, %error, "other hosts may not find the guest for a while");
+        tracing::warn!(vm = %hands.key.vm, %error, "failed to announce the guest on the network; it might be briefly unreachable");
     }
 }
 
@@ -155,7 +155,7 @@ pub async fn finish(hands: &Hands, action: Action) -> Result<(), MachineError> {
             return Ok(());
         }
     }
-    tracing::warn!(vm = %hands.key.vm, %action, "QEMU does not quit; killing it");
+    tracing::warn!(vm = %hands.key.vm, %action, "QEMU did not quit; killing it");
     kill(hands).await
 }
 
@@ -164,7 +164,7 @@ pub async fn finish(hands: &Hands, action: Action) -> Result<(), MachineError> {
 pub async fn kill(hands: &Hands) -> Result<(), MachineError> {
     match hands.host.guard_client.kill(hands.key).await {
         Err(error) if hands.host.guard_client.is_gone() => {
-            tracing::warn!(vm = %hands.key.vm, %error, "no guard runs that could kill it: the server does");
+            tracing::warn!(vm = %hands.key.vm, %error, "no guard is running; killing QEMU directly");
             hands.lifeline.kill().map_err(|_| error)?;
         }
         killed => killed?,

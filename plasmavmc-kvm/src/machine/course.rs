@@ -38,7 +38,7 @@ pub(super) fn reply(answer: Option<Answer>, done: Result<Done, MachineError>) {
     match (answer, done) {
         // The caller may have stopped waiting.
         (Some(answer), done) => drop(answer.send(done)),
-        (None, Err(error)) => tracing::warn!(%error, "what nobody waited for has failed"),
+        (None, Err(error)) => tracing::warn!(%error, "background action failed"),
         (None, Ok(_)) => {}
     }
 }

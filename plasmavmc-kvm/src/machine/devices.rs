@@ -38,7 +38,7 @@ impl Ledger {
             self.record = before;
             // A server that reads the record later compares it with QEMU.
             if let Err(error) = self.write() {
-                tracing::warn!(vm = %self.record.id, %error, "the record tells of a device that was not added");
+                tracing::warn!(vm = %self.record.id, %error, "the runtime record lists a device that was not added");
             }
         }
         done
@@ -186,7 +186,7 @@ async fn try_add_nic(qmp: &Qmp, ledger: &mut Ledger, nic: Nic, taps: Vec<OwnedFd
 pub async fn remove_nic(hands: &Hands, ledger: &mut Ledger, name: &ShortName) -> Result<(), MachineError> {
     let qmp = hands.qmp(Action::Devices)?;
     if !ledger.record.spec.nics.iter().any(|nic| nic.name == *name) {
-        return Err(no_such("NIC", name));
+        return Err(no_such("network card", name));
     }
     unplug(qmp, &nic_device_id(name)).await?;
     qmp.execute_raw("netdev_del", json!({ "id": netdev_id(name) }), patience::COMMAND)
@@ -217,12 +217,12 @@ pub async fn forget_missing(qmp: &Qmp, ledger: &mut Ledger) -> Result<(), Machin
         return Ok(());
     }
     for disk in &lost_disks {
-        tracing::warn!(vm = %ledger.record.id, disk = %disk.name, "is in the record, but not in QEMU");
+        tracing::warn!(vm = %ledger.record.id, disk = %disk.name, "device is in the runtime record but not in QEMU");
         close_nodes(qmp, disk).await?;
         ledger.record.slots.release(PluggedKind::Disk, &disk.name);
     }
     for nic in &lost_nics {
-        tracing::warn!(vm = %ledger.record.id, nic = %nic.name, "is in the record, but not in QEMU");
+        tracing::warn!(vm = %ledger.record.id, nic = %nic.name, "device is in the runtime record but not in QEMU");
         // QEMU refuses this if the host's side was never added either.
         let _ = qmp
             .execute_raw("netdev_del", json!({ "id": netdev_id(&nic.name) }), patience::COMMAND)

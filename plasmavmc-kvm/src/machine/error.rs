@@ -21,14 +21,15 @@ pub enum MachineError {
     Invalid(#[from] plasmavmc_types::Invalid),
     #[error("{action} is not possible now: {reason}")]
     NotNow { action: Action, reason: NotNow },
-    #[error("{action} has to wait: {other} is under way")]
+    #[error("{action} is not possible while {other} is in progress")]
     Busy { action: Action, other: Action },
-    #[error("{action} was given up: the VM is being killed")]
+    #[error("{action} was aborted: the VM is being killed")]
     Overtaken { action: Action },
     /// The action was not begun.
     #[error(
-        "{action} needs the guest agent, which does not answer: see that it runs in the guest. If the guest hangs, \
-         'plasmavmc vm reset' restarts it. Or use force, or set the VM's agent policy to none"
+        "{action} requires the guest agent, which is not responding: check that it is running in \
+         the guest. If the guest hangs, 'plasmavmc vm reset' restarts it. Or use force, or set \
+         the VM's agent policy to none"
     )]
     AgentSilent {
         action: Action,
@@ -36,37 +37,38 @@ pub enum MachineError {
         source: QgaError,
     },
     /// The action was not begun.
-    #[error("{action} needs a guest that can shut down: {problem}; {remedy}; or use force")]
+    #[error("{action} requires a guest that can shut down: {problem}; {remedy}; or use force")]
     NoShutdown {
         action: Action,
         problem: String,
         remedy: String,
     },
-    #[error("the guest did not power off within {:.2} s; it may still do so. Use force to end it now", within.as_secs_f32())]
+    #[error("the guest did not power off within {:.2} s; it might still be shutting down. Use force \
+         to stop it now", within.as_secs_f32())]
     DidNotPowerOff { within: Duration },
-    #[error("the guest did not release {device} within {} s; it stays plugged in", within.as_secs_f32())]
+    #[error("the guest did not release {device} within {} s; the device remains attached", within.as_secs_f32())]
     NotReleased { device: String, within: Duration },
     #[error("{0}")]
     Migration(String),
-    #[error("there is no {what} {name:?} in this VM")]
+    #[error("{what} {name:?} not found in this VM")]
     NoSuchDevice { what: &'static str, name: String },
-    #[error("there is a device called {name:?} already")]
+    #[error("device {name:?} already exists")]
     DeviceExists { name: String },
-    #[error("{name} has {have_mb} MB; a disk only grows")]
+    #[error("{name} is {have_mb} MB; a disk cannot shrink")]
     WouldShrink { name: String, have_mb: u64 },
-    #[error("QEMU did not do it")]
+    #[error("QEMU command failed")]
     Qmp(#[from] QmpError),
-    #[error("the guest agent did not do it")]
+    #[error("guest agent command failed")]
     Agent(#[from] QgaError),
-    #[error("QEMU cannot be spoken to; it said: {said}")]
+    #[error("cannot connect to QEMU; its output: {said}")]
     Monitor {
         #[source]
         source: ConnectError,
         said: String,
     },
-    #[error("QEMU ended before its guest was started; it said: {said}")]
+    #[error("QEMU exited before the guest started: {said}")]
     EndedAtStart { said: String },
-    #[error("the process did not end within {} s of being killed: storage may hang", within.as_secs_f32())]
+    #[error("the process did not exit within {} s of being killed: the storage might be unresponsive", within.as_secs_f32())]
     NotDying { within: Duration },
     #[error(transparent)]
     GuardClient(#[from] GuardClientError),
@@ -74,7 +76,7 @@ pub enum MachineError {
     Runtime(#[from] RuntimeError),
     #[error(transparent)]
     Channel(#[from] SocketError),
-    #[error("the machine is closed on this side")]
+    #[error("the server has closed its connection to the VM")]
     Closed,
 }
 

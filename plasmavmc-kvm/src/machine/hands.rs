@@ -58,7 +58,7 @@ impl Channels {
         let past = move || {
             let end = log.end_of_log(file::CONSOLE_LOG, SCROLLBACK_BYTES);
             end.unwrap_or_else(|error| {
-                tracing::warn!(%error, "what a console showed before cannot be read");
+                tracing::warn!(%error, "cannot read the console history");
                 Vec::new()
             })
         };

@@ -51,7 +51,7 @@ impl Task {
             // Without the mark only the guard stops the guest, which then continues as it was.
             match self.directory.mark_frozen() {
                 Ok(()) => stop(connection.qmp.clone()),
-                Err(error) => tracing::warn!(vm = %self.key.vm, %error, "its clocks are not held"),
+                Err(error) => tracing::warn!(vm = %self.key.vm, %error, "failed to pause the guest clocks"),
             }
         }
         self.note_frozen(answer);
@@ -104,7 +104,7 @@ impl Task {
             }
         };
         if let Err(error) = self.directory.unmark_frozen() {
-            tracing::warn!(vm = %self.key.vm, %error, "the mark of a freeze stays behind");
+            tracing::warn!(vm = %self.key.vm, %error, "failed to remove the freeze marker");
         }
         self.report(state);
         self.state.send_modify(|state| state.frozen = false);

@@ -61,12 +61,13 @@ impl Description {
     /// Why a guest that runs in this QEMU could crash in the other one. QEMU itself does not check this.
     pub fn obstacle_in(&self, other: &Self) -> Option<String> {
         if self.accelerator != other.accelerator {
-            return Some("only one of the two hosts runs it with KVM".to_owned());
+            return Some("only one of the two hosts uses KVM for this VM".to_owned());
         }
         if self.vendor != other.vendor {
             let (from, to) = (&self.vendor, &other.vendor);
             return Some(format!(
-                "a guest that has booted on a processor of {from} could crash on one of {to}: move it with --cold"
+                "the CPU vendors differ ({from} and {to}), which could crash the guest: migrate \
+                 it with --cold"
             ));
         }
         let lacking = self.features.iter().filter_map(|(word, bits)| {
@@ -75,11 +76,11 @@ impl Description {
         });
         let lacking = lacking.reduce(|all, next| format!("{all}, {next}"))?;
         let remedy = match &self.spec.cpu.model {
-            Some(model) => format!("Give the VM another cpu.model than {model}, or none, and restart it once"),
-            None => "Restart the VM once: it then gets a CPU model that all hosts have".to_owned(),
+            Some(model) => format!("Change or unset cpu.model (currently {model}), and restart the VM once"),
+            None => "Restart the VM once to switch to a CPU model that all hosts support".to_owned(),
         };
         Some(format!(
-            "the processor lacks features that the guest may use (CPUID {lacking}). {remedy}"
+            "the CPU lacks features that are exposed to the guest (CPUID {lacking}). {remedy}"
         ))
     }
 }
@@ -168,7 +169,7 @@ async fn ask(qmp: &Qmp, command: &str, arguments: Value) -> Result<Value, Machin
 async fn describe(qmp: &Qmp, record: &StartRecord) -> Result<Description, MachineError> {
     let get =
         async |path: &str, property: &str| ask(qmp, "qom-get", json!({ "path": path, "property": property })).await;
-    let unexpected = |what: &str| MachineError::Migration(format!("QEMU does not tell its {what}"));
+    let unexpected = |what: &str| MachineError::Migration(format!("QEMU did not report its {what}"));
     let machine = get("/machine", "type").await?;
     let machine = machine.as_str().and_then(|name| name.strip_suffix("-machine"));
     let mut scsi_ids = BTreeMap::new();
@@ -178,7 +179,7 @@ async fn describe(qmp: &Qmp, record: &StartRecord) -> Result<Description, Machin
             "scsi-id",
         )
         .await?;
-        let id = serde_json::from_value(id).map_err(|_| unexpected("SCSI ids"))?;
+        let id = serde_json::from_value(id).map_err(|_| unexpected("SCSI IDs"))?;
         scsi_ids.insert(disk.name.clone(), id);
     }
     let processors = ask(qmp, "query-cpus-fast", json!({})).await?;
@@ -246,12 +247,11 @@ async fn follow(qmp: &Qmp, mut events: Events, progress: &watch::Sender<Progress
         match answer["status"].as_str() {
             Some("completed") => return Ok(()),
             Some("failed" | "cancelled") => {
-                let said = answer["error-desc"]
-                    .as_str()
-                    .map(|said| format!(" (QEMU says: {said})"));
+                let said = answer["error-desc"].as_str().map(|said| format!(" (QEMU: {said})"));
                 let said = said.unwrap_or_default();
                 return failed(format!(
-                    "the connection between the two hosts broke, or one of them gave up{said}"
+                    "the connection between the hosts was lost, or one of them aborted the \
+                     migration{said}"
                 ));
             }
             _ => {}
@@ -264,12 +264,15 @@ async fn follow(qmp: &Qmp, mut events: Events, progress: &watch::Sender<Progress
         if bytes != sent_bytes {
             (advanced, sent_bytes) = (Instant::now(), bytes);
         } else if advanced.elapsed() > STALLED {
-            return failed(format!("the destination has taken nothing for {} s", STALLED.as_secs()));
+            return failed(format!(
+                "the destination host has accepted no data for {} s",
+                STALLED.as_secs()
+            ));
         }
         let Some(next) = limit.after(now.passes) else {
             return failed(format!(
-                "the guest changes its memory faster than {} MiB/s can carry it. Allow more bandwidth, or try again \
-                 when the guest is less busy",
+                "the guest changes its memory faster than the transfer rate of {} MiB/s. Allow \
+                 more bandwidth, or try again when the guest is less busy",
                 now.rate_mb
             ));
         };
@@ -350,7 +353,9 @@ async fn go_on(hands: &Hands, stands_in: QemuRunState) -> Result<(), MachineErro
             // No event marks the end of these.
             QemuRunState::FinishMigrate | QemuRunState::InMigrate if Instant::now() < deadline => sleep(SOON).await,
             QemuRunState::FinishMigrate | QemuRunState::InMigrate => {
-                return Err(MachineError::Migration("QEMU does not finish it".to_owned()));
+                return Err(MachineError::Migration(
+                    "QEMU did not complete the migration".to_owned(),
+                ));
             }
             _ => return Ok(()),
         }

@@ -58,7 +58,7 @@ impl Task {
 
     fn note_disk_trouble(&self, event: &Event) {
         let trouble = DiskTrouble::told_by(event);
-        tracing::warn!(vm = %self.key.vm, device = trouble.device, reason = trouble.reason, "a disk failed");
+        tracing::warn!(vm = %self.key.vm, device = trouble.device, reason = trouble.reason, "disk I/O error");
         self.state.send_modify(|state| {
             // Of several errors, keep one that more disk space alone does not fix.
             let is_worse = |known: &DiskTrouble| !known.is_full && trouble.is_full;
@@ -73,8 +73,8 @@ impl Task {
         for name in [file::CONSOLE_LOG, file::QEMU_LOG] {
             match self.directory.cap_log(name) {
                 Ok(0) => {}
-                Ok(bytes) => tracing::info!(vm = %self.key.vm, name, bytes, "the beginning of a log was cut off"),
-                Err(error) => tracing::warn!(vm = %self.key.vm, name, %error, "a log cannot be kept short"),
+                Ok(bytes) => tracing::info!(vm = %self.key.vm, name, bytes, "trimmed a log file"),
+                Err(error) => tracing::warn!(vm = %self.key.vm, name, %error, "failed to trim a log file"),
             }
         }
     }

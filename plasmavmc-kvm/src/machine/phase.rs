@@ -79,11 +79,11 @@ impl std::fmt::Display for Action {
             Action::Reset => "a reset",
             Action::Pause => "a pause",
             Action::Resume => "a resume",
-            Action::Devices => "a change of devices",
+            Action::Devices => "a device change",
             Action::Screenshot => "a screenshot",
             Action::Migrate => "a migration",
-            Action::Finish => "ending QEMU",
-            Action::Kill => "a kill",
+            Action::Finish => "stopping QEMU",
+            Action::Kill => "a forced stop",
         })
     }
 }
@@ -103,33 +103,33 @@ pub enum Signal {
 /// Why an action is not possible in the current phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NotNow {
-    #[error("it is gone")]
+    #[error("QEMU has exited")]
     Gone,
-    #[error("its guest executes already")]
+    #[error("the guest is already running")]
     Started,
-    #[error("its guest has not been started yet")]
+    #[error("the guest has not been started yet")]
     NotStarted,
-    #[error("it is paused, so its guest can take no part: resume it first, or use force")]
+    #[error("the VM is paused: resume it first, or use force")]
     Paused,
-    #[error("it is not paused")]
+    #[error("the VM is not paused")]
     NotPaused,
-    #[error("its guest's kernel has panicked and cannot go on: reset or kill it")]
+    #[error("the guest kernel has panicked: reset or force-stop the VM")]
     Panicked,
-    #[error("QEMU met an internal error and cannot go on: reset or kill it")]
+    #[error("QEMU stopped with an internal error: reset or force-stop the VM")]
     Broken,
-    #[error("its guest is asleep or its state is being written: it goes on by itself")]
+    #[error("the guest is suspended or its state is being saved: it will resume automatically")]
     Asleep,
-    #[error("its guest waits for a disk or a replica")]
+    #[error("the guest is waiting for a disk or a replica")]
     WaitsForDisk,
-    #[error("it is being stopped")]
+    #[error("the VM is stopping")]
     Stopping,
-    #[error("it is being rebooted")]
+    #[error("the VM is rebooting")]
     Rebooting,
-    #[error("its guest has powered off")]
+    #[error("the guest has powered off")]
     PoweredOff,
-    #[error("its guest has not powered off")]
+    #[error("the guest has not powered off")]
     NotPoweredOff,
-    #[error("QEMU does not answer: wait, or kill it")]
+    #[error("QEMU is not responding: wait, or force-stop the VM")]
     Unreachable,
 }
 

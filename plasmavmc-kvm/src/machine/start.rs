@@ -239,13 +239,13 @@ async fn connect_first(
 /// Ends a process after a failed start, and cleans up.
 async fn undo(host: &Host, directory: Arc<RuntimeDirectory>, key: Key, lifeline: Option<Lifeline>) {
     if let Err(error) = host.guard_client.kill(key).await {
-        tracing::warn!(vm = %key.vm, %error, "a QEMU that failed to start cannot be killed");
+        tracing::warn!(vm = %key.vm, %error, "cannot kill QEMU after a failed start");
         return;
     }
     if let Some(lifeline) = lifeline
         && tokio::time::timeout(patience::KILL, lifeline.ended()).await.is_err()
     {
-        tracing::warn!(vm = %key.vm, "a QEMU that failed to start does not end");
+        tracing::warn!(vm = %key.vm, "QEMU did not exit after a failed start");
         return;
     }
     host.guard_client.collect(key, patience::COLLECT).await;
@@ -260,7 +260,7 @@ pub(super) async fn clear(directory: Arc<RuntimeDirectory>) {
             Ok(lock) => {
                 let removed = directory.remove(lock);
                 if let Err(error) = removed {
-                    tracing::warn!(%error, "a runtime directory cannot be removed");
+                    tracing::warn!(%error, "failed to remove a runtime directory");
                 }
                 return;
             }
@@ -269,7 +269,7 @@ pub(super) async fn clear(directory: Arc<RuntimeDirectory>) {
             }
             Err(crate::runtime::RuntimeError::Gone { .. }) => return,
             Err(error) => {
-                tracing::warn!(%error, "a runtime directory cannot be cleared");
+                tracing::warn!(%error, "failed to clear a runtime directory");
                 return;
             }
         }
@@ -356,12 +356,12 @@ pub async fn take_over(
     let reached = match reach_unless(is_held, &path).await {
         None => None,
         Some(Ok(reached)) if reached.connection.qmp.peer_pid().is_some_and(|pid| pid != held.pid) => {
-            tracing::warn!(vm = %held.key.vm, pid = held.pid, "another process answers at its monitor");
+            tracing::warn!(vm = %held.key.vm, pid = held.pid, "the QEMU monitor socket belongs to another process");
             None
         }
         Some(Ok(reached)) => Some(reached),
         Some(Err(error)) => {
-            tracing::warn!(vm = %held.key.vm, pid = held.pid, %error, "its monitor does not answer");
+            tracing::warn!(vm = %held.key.vm, pid = held.pid, %error, "the QEMU monitor is not responding");
             None
         }
     };
@@ -372,13 +372,13 @@ pub async fn take_over(
     if let Some(reached) = &reached
         && let Err(error) = forget_missing(&reached.connection.qmp, &mut ledger).await
     {
-        tracing::warn!(vm = %held.key.vm, %error, "its devices cannot be compared with its record");
+        tracing::warn!(vm = %held.key.vm, %error, "failed to compare the devices with the runtime record");
     }
     // The last server may have died before it had set them.
     if let Some(reached) = &reached
         && let Err(error) = limit_disks(&reached.connection.qmp, &ledger.record.spec).await
     {
-        tracing::warn!(vm = %held.key.vm, %error, "its disks cannot be limited");
+        tracing::warn!(vm = %held.key.vm, %error, "failed to apply disk limits");
     }
     let record = ledger.record;
     Ok(adopt_process(

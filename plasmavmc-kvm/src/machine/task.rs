@@ -134,10 +134,10 @@ impl Task {
                 Wake::Action(outcome) => self.action_ended(outcome),
                 Wake::Event(Ok(event)) => self.note(&event),
                 Wake::Event(Err(EventsError::Lagged { missed })) => {
-                    tracing::warn!(vm = %self.key.vm, missed, "events of QEMU were lost");
+                    tracing::warn!(vm = %self.key.vm, missed, "QEMU events were lost");
                     self.ask();
                 }
-                Wake::Event(Err(EventsError::Closed)) => self.lose_monitor("it closed"),
+                Wake::Event(Err(EventsError::Closed)) => self.lose_monitor("connection closed"),
                 Wake::Answered(Ok(state)) => self.answered(state),
                 Wake::Answered(Err(error)) => self.lose_monitor(&error.to_string()),
                 Wake::Reached(Ok(Reached {
@@ -146,7 +146,7 @@ impl Task {
                     trouble,
                     agent_port_open,
                 })) => {
-                    tracing::info!(vm = %self.key.vm, "QEMU answers again");
+                    tracing::info!(vm = %self.key.vm, "QEMU is responding again");
                     self.monitor = Monitor::Connected(connection);
                     self.state.send_modify(|state| {
                         state.disk_trouble = trouble;
@@ -255,8 +255,8 @@ impl Task {
         if matches!(self.monitor, Monitor::Connected(_)) {
             let is_expected = self.state.borrow().phase.ends_qemu();
             match is_expected {
-                true => tracing::debug!(vm = %self.key.vm, why, "QEMU's monitor has closed"),
-                false => tracing::warn!(vm = %self.key.vm, why, "QEMU's monitor is lost"),
+                true => tracing::debug!(vm = %self.key.vm, why, "QEMU monitor closed"),
+                false => tracing::warn!(vm = %self.key.vm, why, "QEMU monitor connection lost"),
             }
         }
         self.monitor = Monitor::Lost;
@@ -383,7 +383,7 @@ impl Task {
             state.last_words = said;
         });
         let cause = self.state.borrow().phase;
-        tracing::info!(vm = %self.key.vm, ?cause, "its process is gone");
+        tracing::info!(vm = %self.key.vm, ?cause, "QEMU exited");
         if let Some(UnderWay { action, answer, course }) = self.under_way.take() {
             let reason = super::NotNow::Gone;
             let outcome = tokio::time::timeout(patience::COMMAND, course).await;

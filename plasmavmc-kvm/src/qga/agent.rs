@@ -134,7 +134,10 @@ impl Agent {
         if !is_sendable || bytes > MAX_COMMAND_BYTES {
             return Err(QgaError::BadArguments {
                 command: command.to_owned(),
-                problem: format!("{bytes} bytes of JSON; an object of at most {MAX_COMMAND_BYTES} is needed"),
+                problem: format!(
+                    "{bytes} bytes of JSON; expected an object of at most {MAX_COMMAND_BYTES} \
+                     bytes"
+                ),
             });
         }
         let within = whole_milliseconds(within);

@@ -9,16 +9,17 @@ use crate::qmp::Refusal;
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum QgaError {
     /// Certainly not executed.
-    #[error("the guest agent of {vm} cannot be reached: QEMU is not connected to its channel")]
+    #[error("the guest agent of {vm} is unreachable: QEMU is not connected to its channel")]
     NotConnected { vm: String },
     /// Certainly not executed.
     #[error(
-        "the guest agent of {vm} did not answer within {:.2} s; see that qemu-guest-agent runs in the guest",
+        "the guest agent of {vm} did not respond within {:.2} s; check that qemu-guest-agent is \
+         running in the guest",
         after.as_secs_f32()
     )]
     NotAnswering { vm: String, after: Duration },
     /// Certainly not executed.
-    #[error("the guest agent of {vm} is busy with {with}; {command} did not get its turn within {} s", after.as_secs_f32())]
+    #[error("the guest agent of {vm} is busy with {with}; {command} could not be sent within {} s", after.as_secs_f32())]
     Busy {
         vm: String,
         command: String,
@@ -26,14 +27,18 @@ pub enum QgaError {
         after: Duration,
     },
     /// It may have been executed.
-    #[error("the guest agent of {vm} did not finish {command} within {} s; it may still do so", after.as_secs_f32())]
+    #[error("the guest agent of {vm} did not finish {command} within {} s; the command might still \
+         complete", after.as_secs_f32())]
     NoAnswer {
         vm: String,
         command: String,
         after: Duration,
     },
     /// It may have been executed.
-    #[error("the channel to the guest agent of {vm} broke before {command} was answered; it may have been done")]
+    #[error(
+        "the connection to the guest agent of {vm} was lost during {command}; the command might \
+         have been executed"
+    )]
     Interrupted { vm: String, command: String },
     /// Certainly not executed.
     #[error("the guest agent of {vm} refused {command}: {refusal}")]
@@ -43,14 +48,14 @@ pub enum QgaError {
         refusal: Refusal,
     },
     /// Certainly not executed.
-    #[error("the guest agent of {vm} does not offer {command}, or has it switched off: {refusal}")]
+    #[error("the guest agent of {vm} does not support {command}, or the command is disabled: {refusal}")]
     Unsupported {
         vm: String,
         command: String,
         refusal: Refusal,
     },
     /// Executed, but the response cannot be parsed.
-    #[error("the guest agent of {vm} answered {command} in an unexpected form")]
+    #[error("the guest agent of {vm} sent an invalid response to {command}")]
     Unexpected {
         vm: String,
         command: String,
@@ -58,10 +63,11 @@ pub enum QgaError {
         source: Arc<serde_json::Error>,
     },
     /// Executed, but the response was discarded.
-    #[error("the guest agent of {vm} sent more than any answer to {command} needs")]
+    #[error("the guest agent of {vm} sent an oversized response to {command}")]
     AnswerTooLong { vm: String, command: String },
     /// The program was started, and has not ended as far as we know.
-    #[error("the program {path:?} in {vm} was not seen to end within {} s; it may still run there, as process {pid}", after.as_secs_f32())]
+    #[error("the program {path:?} in {vm} timed out after {} s; it might still be running as process \
+         {pid}", after.as_secs_f32())]
     StillRunning {
         vm: String,
         path: String,
@@ -70,7 +76,8 @@ pub enum QgaError {
     },
     /// The program was started, but the agent does not report how it ended.
     #[error(
-        "the program {path:?} in {vm} was started as process {pid}, but what became of it cannot be told: {source}"
+        "the program {path:?} in {vm} was started as process {pid}, but its result is unknown: \
+         {source}"
     )]
     Untold {
         vm: String,
@@ -80,10 +87,10 @@ pub enum QgaError {
         source: Box<QgaError>,
     },
     /// Certainly not executed.
-    #[error("the arguments of {command} cannot be sent: {problem}")]
+    #[error("invalid arguments for {command}: {problem}")]
     BadArguments { command: String, problem: String },
     /// Certainly not executed.
-    #[error("the channel to the guest agent of {vm} is closed on this side")]
+    #[error("the channel to the guest agent of {vm} was closed by the server")]
     Closed { vm: String },
 }
 

@@ -239,7 +239,7 @@ impl Owner {
                 None => Taken::Nothing,
             },
             Incoming::Lost { bytes } => {
-                tracing::warn!(vm = self.vm, bytes, "some of the guest agent's answer was lost");
+                tracing::warn!(vm = self.vm, bytes, "part of a guest agent response was lost");
                 self.conversation.lost();
                 Taken::Nothing
             }

@@ -36,21 +36,22 @@ pub enum ConnectError {
     #[error("cannot reach QEMU's monitor: {0}")]
     Socket(#[from] SocketError),
     #[error(
-        "QEMU at {path:?} did not greet within {} s: it is stopped, hangs, or somebody else holds its monitor",
+        "QEMU at {path:?} sent no QMP greeting within {} s: it is stopped or hung, or another \
+         client is using its monitor",
         after.as_secs_f32()
     )]
     NoGreeting { path: PathBuf, after: Duration },
-    #[error("QEMU at {path:?} closed its monitor before it greeted; it has ended")]
+    #[error("QEMU at {path:?} exited before sending the QMP greeting")]
     Eof { path: PathBuf },
-    #[error("{path:?} is no QMP monitor: it sent {line}")]
+    #[error("{path:?} is not a QMP monitor: received {line}")]
     NotQmp { path: PathBuf, line: String },
-    #[error("the connection to {path:?} broke before QEMU greeted")]
+    #[error("the connection to {path:?} was lost before the QMP greeting")]
     Io {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
-    #[error("QEMU at {path:?} did not agree on capabilities: {source}")]
+    #[error("capability negotiation with QEMU at {path:?} failed: {source}")]
     Negotiation {
         path: PathBuf,
         #[source]

@@ -13,12 +13,12 @@ pub enum CloseReason {
     /// QEMU exited, or replaced this client.
     #[error("QEMU closed its monitor")]
     Eof,
-    #[error("the monitor's connection broke")]
+    #[error("the monitor connection was lost")]
     Io(#[source] io::Error),
-    #[error("QEMU sent no valid QMP: {0}")]
+    #[error("QEMU sent invalid QMP: {0}")]
     NotQmp(LineTooLong),
     /// The last handle was dropped, or one of them closed the connection.
-    #[error("the connection was closed on this side")]
+    #[error("the connection was closed by the server")]
     Released,
 }
 
@@ -29,22 +29,25 @@ pub enum QmpError {
     #[error("QEMU refused {command}: {refusal}")]
     Refused { command: String, refusal: Refusal },
     /// Certainly not executed: QEMU was still busy with earlier commands, or did not read.
-    #[error("{command} was not sent within {} s: QEMU is busy or hangs", after.as_secs_f32())]
+    #[error("{command} was not sent within {} s: QEMU is busy or hung", after.as_secs_f32())]
     NotSent { command: String, after: Duration },
     /// It may have been executed.
-    #[error("QEMU did not answer {command} within {} s; it may still carry it out", after.as_secs_f32())]
+    #[error("QEMU did not respond to {command} within {} s; the command might still complete", after.as_secs_f32())]
     NoAnswer { command: String, after: Duration },
     /// It may have been executed.
-    #[error("the connection ended before QEMU answered {command}, which it may have carried out: {reason}")]
+    #[error(
+        "the connection closed before QEMU responded to {command}, which might have been \
+         executed: {reason}"
+    )]
     Interrupted { command: String, reason: Arc<CloseReason> },
     /// Certainly not executed.
     #[error("{command} was not sent: {reason}")]
     Closed { command: String, reason: Arc<CloseReason> },
     /// Certainly not executed.
-    #[error("the arguments of {command} are no JSON object: {problem}")]
+    #[error("the arguments of {command} are not a JSON object: {problem}")]
     BadArguments { command: String, problem: String },
     /// Certainly not executed.
-    #[error("{command} has {bytes} bytes; at most {limit} are sent")]
+    #[error("{command} is {bytes} bytes long; the limit is {limit}")]
     TooLong {
         command: String,
         bytes: usize,

@@ -23,9 +23,9 @@ pub struct Event {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EventsError {
     /// The stream continues afterwards. The subscriber has to query the state that the lost events reported.
-    #[error("{missed} events were lost, because they were not taken in time; query the state anew")]
+    #[error("{missed} events were lost because they were not read in time; query the state again")]
     Lagged { missed: u64 },
-    #[error("the connection to QEMU's monitor has ended")]
+    #[error("the QEMU monitor connection closed")]
     Closed,
 }
 

@@ -44,7 +44,7 @@ impl Refusal {
         let text = match error.get("desc").and_then(Value::as_str) {
             // A guest writes this text, and it ends up in terminals.
             Some(text) => text.replace(char::is_control, " "),
-            None => format!("it gave no reason but {}", excerpt(error.to_string().as_bytes())),
+            None => format!("error without a description: {}", excerpt(error.to_string().as_bytes())),
         };
         Self {
             class: ErrorClass::from_name(class),

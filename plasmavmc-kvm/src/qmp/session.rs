@@ -198,7 +198,7 @@ impl<T> Session<T> {
         // QEMU cannot have answered a command that is not fully written yet; the real reply will come later.
         let being_written = self.outgoing.as_ref().is_some_and(|outgoing| outgoing.id == id);
         if being_written {
-            return Output::Stray(format!("a reply to {id}, which is not sent yet"));
+            return Output::Stray(format!("a reply to {id}, which has not been sent yet"));
         }
         match self.on_wire.remove(&id).map(|command| command.asker) {
             Some(Some((_, token))) => Output::Done {
@@ -207,7 +207,7 @@ impl<T> Session<T> {
             },
             Some(None) => Output::Late { id },
             // A second reply to the same command, or a reply to an id that was never sent.
-            None => Output::Stray(format!("a reply to {id}, which nobody waits for")),
+            None => Output::Stray(format!("an unexpected reply to {id}")),
         }
     }
 

@@ -76,7 +76,7 @@ impl Task {
     pub async fn run(mut self) {
         let mut session = Session::new();
         let reason = Arc::new(self.converse(&mut session).await);
-        tracing::debug!(%reason, "the connection to QEMU's monitor has ended");
+        tracing::debug!(%reason, "QEMU monitor connection closed");
         // From here on no command is accepted, and the commands in the queue get an error.
         self.orders.close();
         drop(self.stream);
@@ -176,8 +176,8 @@ impl Task {
                     // There may be no subscribers at the moment.
                     let _ = self.events.send(event);
                 }
-                Output::Late { id } => tracing::debug!(id, "QEMU answered after the deadline"),
-                Output::Stray(text) => tracing::warn!(text, "QEMU sent what cannot be used"),
+                Output::Late { id } => tracing::debug!(id, "QEMU responded after the timeout"),
+                Output::Stray(text) => tracing::warn!(text, "unexpected message from QEMU"),
             }
         }
     }
@@ -209,7 +209,7 @@ fn send(socket: BorrowedFd<'_>, bytes: &[u8], fd: Option<BorrowedFd<'_>>) -> io:
     let mut ancillary = SendAncillaryBuffer::new(&mut space);
     let fds: Vec<BorrowedFd<'_>> = fd.into_iter().collect();
     if !fds.is_empty() && !ancillary.push(SendAncillaryMessage::ScmRights(&fds)) {
-        return Err(io::Error::other("no room for the descriptor to pass"));
+        return Err(io::Error::other("no buffer space to pass the file descriptor"));
     }
     let parts = [io::IoSlice::new(bytes)];
     rustix::net::sendmsg(socket, &parts, &mut ancillary, SendFlags::NOSIGNAL).map_err(io::Error::from)

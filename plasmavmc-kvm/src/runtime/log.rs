@@ -35,7 +35,7 @@ impl RuntimeDirectory {
         if !found.is_file() || found.nlink() != 1 {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
-                "it is not a file with one name",
+                "not a regular file with a single hard link",
             ));
         }
         cut(&log, found.len() - KEPT_BYTES)

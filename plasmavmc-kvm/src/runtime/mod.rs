@@ -51,18 +51,18 @@ pub enum RuntimeError {
         source: io::Error,
     },
     /// A file that we did not create is in the way.
-    #[error("{} is no directory: remove what is there", path.display())]
+    #[error("{} is not a directory: remove it", path.display())]
     NotADirectory { path: PathBuf },
     /// A QEMU of this VM runs, or another process is starting it.
-    #[error("VM {id} is started already: {} is locked", path.display())]
+    #[error("VM {id} is already started: {} is locked", path.display())]
     Locked { id: VmId, path: PathBuf },
     /// Another process has removed the directory meanwhile.
-    #[error("{} was removed meanwhile: create it again", path.display())]
+    #[error("{} was removed concurrently: create it again", path.display())]
     Gone { path: PathBuf },
     /// We did not write it, or it is incomplete.
     #[error("{} cannot be used: {problem}", path.display())]
     BadRecord { path: PathBuf, problem: String },
-    #[error("{} was written by a later version of this program (format {format})", path.display())]
+    #[error("{} was written by a newer version of this program (format {format})", path.display())]
     NewerRecord { path: PathBuf, format: u32 },
 }
 
@@ -107,7 +107,8 @@ impl RuntimeDirectory {
             Err(errno) => return Err(io_error("create", &path)(errno.into())),
         }
         let found = Self::open(vms, id)?.ok_or(RuntimeError::Gone { path: path.clone() })?;
-        rustix::fs::fchmod(&found.directory, Mode::RWXU).map_err(|errno| io_error("close off", &path)(errno.into()))?;
+        rustix::fs::fchmod(&found.directory, Mode::RWXU)
+            .map_err(|errno| io_error("restrict access to", &path)(errno.into()))?;
         Ok(found)
     }
 
@@ -189,7 +190,7 @@ impl RuntimeDirectory {
             Err(errno) => return Err(io_error("lock", &path)(errno.into())),
         }
         // The previous holder of the lock may have removed the directory before we got the lock.
-        let stat = rustix::fs::fstat(&lock).map_err(|errno| io_error("look at", &path)(errno.into()))?;
+        let stat = rustix::fs::fstat(&lock).map_err(|errno| io_error("access", &path)(errno.into()))?;
         if stat.st_nlink == 0 {
             Err(gone())
         } else {

@@ -74,18 +74,18 @@ impl RuntimeDirectory {
             Ok(open) => open,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) if error.raw_os_error() == Some(rustix::io::Errno::LOOP.raw_os_error()) => {
-                return Err(bad("it is a link".to_owned()));
+                return Err(bad("it is a symbolic link".to_owned()));
             }
             Err(error) => return Err(io_error("open", &path)(error)),
         };
         // The directory may belong to the user that QEMU runs as, who must not be able to forge the record.
-        let metadata = open.metadata().map_err(io_error("look at", &path))?;
+        let metadata = open.metadata().map_err(io_error("access", &path))?;
         let own = rustix::process::geteuid().as_raw();
         if !metadata.is_file() || metadata.nlink() != 1 || metadata.uid() != own {
-            return Err(bad("it is not a file of ours".to_owned()));
+            return Err(bad("unexpected file type, owner or link count".to_owned()));
         }
         if metadata.len() > MAX_RECORD_BYTES {
-            return Err(bad(format!("it has more than {MAX_RECORD_BYTES} bytes")));
+            return Err(bad(format!("it is larger than {MAX_RECORD_BYTES} bytes")));
         }
         let mut bytes = Vec::new();
         let mut limited = open.take(MAX_RECORD_BYTES);
@@ -96,7 +96,7 @@ impl RuntimeDirectory {
         }
         let Stored { machine } = serde_json::from_slice(&bytes).map_err(|error| bad(error.to_string()))?;
         if machine.id != self.id {
-            return Err(bad(format!("it is about VM {}", machine.id)));
+            return Err(bad(format!("it belongs to VM {}", machine.id)));
         }
         Ok(Some(machine))
     }

@@ -70,21 +70,21 @@ fn a_record_that_is_not_ours_is_refused() {
     std::fs::write(&path, "{").unwrap();
     check("cannot be used");
     std::fs::write(&path, r#"{"format":2,"anything":1}"#).unwrap();
-    check("later version");
+    check("newer version");
     let outside = vms.path().join("outside");
     std::fs::write(&outside, serde_json::to_vec(&record(1)).unwrap()).unwrap();
     symlink(&outside, &path).unwrap();
-    check("it is a link");
+    check("it is a symbolic link");
     std::fs::hard_link(&outside, &path).unwrap();
-    check("not a file of ours");
+    check("unexpected file type, owner or link count");
     std::fs::write(&path, vec![b' '; (1 << 20) + 1]).unwrap();
-    check("more than");
+    check("larger than");
     RuntimeDirectory::create(vms.path(), id(2))
         .unwrap()
         .write_record(&record(2))
         .unwrap();
     std::fs::rename(vms.path().join(id(2).to_string()).join(file::MACHINE), &path).unwrap();
-    check("it is about VM");
+    check("it belongs to VM");
 }
 
 #[test]

@@ -38,28 +38,32 @@ const TUN: &str = "/dev/net/tun";
 
 #[derive(Debug, thiserror::Error)]
 pub enum TapError {
-    #[error("{TUN} is not there: load the module (modprobe tun)")]
+    #[error("{TUN} not found: load the module (modprobe tun)")]
     NoTun {
         #[source]
         source: std::io::Error,
     },
     #[error(
-        "no right to {what}: bridges need CAP_NET_ADMIN (in systemd's unit AmbientCapabilities=CAP_NET_ADMIN) and {TUN} \
-         open for reading and writing; a card of network user needs neither"
+        "no permission to {what}: bridges require CAP_NET_ADMIN \
+         (AmbientCapabilities=CAP_NET_ADMIN in the systemd unit) and read-write access to {TUN}; \
+         a card on network user requires neither"
     )]
     NotPermitted {
         what: String,
         #[source]
         source: std::io::Error,
     },
-    #[error("the cluster has no network {network}: 'plasmavmc network create' makes it")]
+    #[error("network {network} not found: create it with 'plasmavmc network create'")]
     NoSuchNetwork { network: ShortName },
-    #[error("there is no bridge {bridge} on this host: create it (ip link add {bridge} type bridge)")]
+    #[error("bridge {bridge} not found on this host: create it (ip link add {bridge} type bridge)")]
     NoSuchBridge { bridge: BridgeName },
-    #[error("{bridge} is no bridge: name one")]
+    #[error("{bridge} is not a bridge: specify a bridge")]
     NotABridge { bridge: BridgeName },
     /// The existing interface is this VM's own tap, or an unrelated one.
-    #[error("a network interface {tap} exists already: is NIC {nic} in use by a QEMU that is still ending?")]
+    #[error(
+        "network interface {tap} already exists: is network card {nic} in use by a QEMU process \
+         that is still exiting?"
+    )]
     NameTaken { tap: String, nic: ShortName },
     #[error("cannot {what}")]
     Io {
@@ -121,7 +125,7 @@ fn open_queues(tap: &str, nic: &Nic) -> Result<Vec<OwnedFd>, TapError> {
                     tap: tap.to_owned(),
                     nic: nic.name.clone(),
                 }),
-                Err(errno) => Err(failed(format!("make tap {tap}"), errno)),
+                Err(errno) => Err(failed(format!("create tap {tap}"), errno)),
             }
         })
         .collect()
@@ -152,21 +156,21 @@ fn plug_in(control: &OwnedFd, tap: &str, nic: &Nic, bridge: &BridgeName) -> Resu
     let mut address = nic.mac.bytes();
     // This must not be the guest's own address, which the bridge has to find behind the tap.
     address[0] = if address[0] == HIGH { HIGH - 4 } else { HIGH };
-    sys::set_address(control, tap, address).map_err(doing("give an address to"))?;
-    let mtu = sys::mtu(control, bridge.as_str()).map_err(doing("read the bridge's packet size for"))?;
+    sys::set_address(control, tap, address).map_err(doing("set the MAC address of"))?;
+    let mtu = sys::mtu(control, bridge.as_str()).map_err(doing("read the bridge MTU for"))?;
     match sys::set_mtu(control, tap, mtu) {
         // Every MTU of a bridge is valid for a tap; that of a loopback interface is not.
         Err(Errno::INVAL) => return Err(TapError::NotABridge { bridge: bridge.clone() }),
-        done => done.map_err(doing("set the packet size of"))?,
+        done => done.map_err(doing("set the MTU of"))?,
     }
     let index = name_to_index(control, tap).map_err(doing("find"))?;
     match sys::add_to_bridge(control, bridge.as_str(), index) {
         Ok(()) => {}
         Err(Errno::OPNOTSUPP | Errno::INVAL) => return Err(TapError::NotABridge { bridge: bridge.clone() }),
         Err(Errno::NODEV) => return Err(TapError::NoSuchBridge { bridge: bridge.clone() }),
-        Err(errno) => return Err(failed(format!("put tap {tap} on bridge {bridge}"), errno)),
+        Err(errno) => return Err(failed(format!("attach tap {tap} to bridge {bridge}"), errno)),
     }
-    sys::turn_on(control, tap).map_err(doing("turn on"))
+    sys::turn_on(control, tap).map_err(doing("bring up"))
 }
 
 fn failed(what: String, errno: Errno) -> TapError {

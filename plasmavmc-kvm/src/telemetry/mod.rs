@@ -180,7 +180,7 @@ impl Listener {
         for payload in self.decoder.by_ref() {
             match self.session.hear(&payload) {
                 Heard::Hello(hello) => {
-                    tracing::debug!(vm = self.vm, ?hello, "the agent in the guest answers");
+                    tracing::debug!(vm = self.vm, ?hello, "plasmavmc-agent connected");
                     let version = Some(hello.version).filter(|version| version.len() <= LONGEST_VERSION);
                     self.known.lock().version = version.unwrap_or_default();
                     has_to_ping = false;
@@ -196,7 +196,7 @@ impl Listener {
     async fn answer(&self, has_to_ping: bool, pause: Duration) {
         if has_to_ping && let Err(error) = self.sender.send(self.session.ping(), SEND_WITHIN).await {
             // A guest without the agent does not read.
-            tracing::debug!(vm = self.vm, %error, "the agent in the guest was not asked");
+            tracing::debug!(vm = self.vm, %error, "failed to send a request to plasmavmc-agent");
         }
         tokio::time::sleep(pause).await;
     }

@@ -11,19 +11,26 @@ use crate::uplink::{ETHERNET, LINKS, ROUTES, default_route};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CardError {
     #[error(
-        "this host already has a link called {}, which its VMs in lan use if it is a bridge",
+        "this host already has an interface named {}; if it is a bridge, VMs in network lan \
+         already use it",
         LAN_BRIDGE
     )]
     Exists,
-    #[error("this host has no IPv4 default route{}, so nobody can test whether it keeps contact", through(.0))]
+    #[error("this host has no IPv4 default route{}, so connectivity cannot be verified", through(.0))]
     NoGateway(Option<String>),
-    #[error("{0} is a Wi-Fi card, and these send only with their own address: connect the host with a cable")]
+    #[error("{0} is a Wi-Fi card and cannot be bridged: use a wired connection")]
     WiFi(String),
-    #[error("{0} is in a bridge or bond already")]
+    #[error("{0} is already part of a bridge or bond")]
     Taken(String),
-    #[error("this host already has the bridge {0}: 'plasmavmc network update lan --at HOST={0}' lets VMs use it")]
+    #[error(
+        "this host already has the bridge {0}: to use it for VMs, run 'plasmavmc network update \
+         lan --at HOST={0}'"
+    )]
     IsBridge(String),
-    #[error("{0} is not an Ethernet card, but perhaps a VPN: name the card, as in 'setup-bridge eth0'")]
+    #[error(
+        "{0} is not an Ethernet card (possibly a VPN): specify the network card, as in \
+         'setup-bridge eth0'"
+    )]
     NotEthernet(String),
 }
 

@@ -109,7 +109,7 @@ impl Settled {
         }
         let found = found.first().ok_or_else(|| NetError::Failed {
             program: "ip",
-            complaint: format!("it does not show {link}"),
+            complaint: format!("interface {link} not found"),
         })?;
         Ok(Self::of(found, &routes))
     }
@@ -193,7 +193,7 @@ pub async fn change(commands: &str) -> Result<bool, NetError> {
 pub async fn undo(commands: &str) -> Result<(), NetError> {
     match IP.run(&["-force", "-batch", "-"], commands).await {
         Err(NetError::Failed { complaint, .. }) => {
-            tracing::debug!(complaint, "a part of the change was not there");
+            tracing::debug!(complaint, "skipped reverting a step that was not applied");
             Ok(())
         }
         done => done.map(drop),

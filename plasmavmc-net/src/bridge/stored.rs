@@ -95,7 +95,7 @@ impl FileChange {
             Some(old) => replace(&self.path, old),
             None => fs::remove_file(&self.path),
         };
-        done.map_err(NetError::file("put back", &self.path))?;
+        done.map_err(NetError::file("restore", &self.path))?;
         Ok(true)
     }
 }

@@ -66,7 +66,10 @@ pub async fn connect(seen: &Seen, wanted: &Wanted) -> Result<BTreeMap<ShortName,
 
 fn explained(complaint: String) -> String {
     match UNSUPPORTED.iter().any(|words| complaint.contains(words)) {
-        true => format!("its kernel has no VLANs: load the module 8021q (modprobe 8021q). ip said: {complaint}"),
+        true => format!(
+            "the host kernel has no VLAN support: load the 8021q module (modprobe 8021q). ip \
+             reported: {complaint}"
+        ),
         false => complaint,
     }
 }
@@ -117,13 +120,16 @@ impl Seen {
             let card = self.card_below(link);
             return card
                 .map(|card| card.name.as_str())
-                .ok_or_else(|| format!("its bridge {bridge} has no network card: add one"));
+                .ok_or_else(|| format!("bridge {bridge} has no network card: add one"));
         }
         let uplink = wanted.uplink.as_ref().and_then(|card| self.link(card.as_str()));
         // A container has a default route through a link of another kind.
         let card = uplink.map(|link| self.card_below(link).unwrap_or(link));
         card.map(|card| card.name.as_str()).ok_or_else(|| {
-            format!("it has neither the bridge {bridge} nor a default route through a network card for VMs")
+            format!(
+                "the host has neither the bridge {bridge} nor a default route through a network \
+                 card for VMs"
+            )
         })
     }
 
@@ -140,8 +146,8 @@ impl Seen {
         let other = |link: &&Link| link.carries(vlan, card) && link.own_vlan().is_none();
         if let Some(Link { name, .. }) = self.links.iter().find(other) {
             return Err(format!(
-                "VLAN {vlan} of {card} exists already, as {name}: create the network with the bridge of {name} instead \
-                 of --vlan"
+                "VLAN {vlan} on {card} already exists as {name}: create the network with the \
+                 bridge of {name} instead of --vlan"
             ));
         }
         let stays = before == Some(card);

@@ -21,7 +21,7 @@ fn main() -> ExitCode {
     if let Ok(place) = std::env::var("PLASMAVMC_FAILPOINT")
         && !failpoint::arm(&place)
     {
-        eprintln!("there is no failpoint {place:?}: --list-failpoints shows them");
+        eprintln!("unknown failpoint {place:?}: see --list-failpoints");
         return ExitCode::from(2);
     }
     program::main()

@@ -41,8 +41,8 @@ impl Contact {
         let servers = timeout(PROVEN_WITHIN, self.majority_answers());
         match tokio::join!(gateway, servers) {
             (Ok(()), Ok(())) => None,
-            (Err(_), _) => Some(format!("the gateway {} does not answer", self.gateway)),
-            (_, Err(_)) => Some(format!("too few of the servers {} answer", self.others.join(", "))),
+            (Err(_), _) => Some(format!("the gateway {} did not respond", self.gateway)),
+            (_, Err(_)) => Some(format!("too few of the servers {} responded", self.others.join(", "))),
         }
     }
 
@@ -97,7 +97,7 @@ pub async fn other_servers(config: &Config) -> Result<Vec<String>, BridgeError> 
     let status = match answer {
         Ok(Ok(answer)) => answer.into_inner(),
         Ok(Err(refused)) => return Err(silent(refused.message().to_owned())),
-        Err(_) => return Err(silent("it takes too long".to_owned())),
+        Err(_) => return Err(silent("timed out".to_owned())),
     };
     let told = config.cluster_advertise.as_ref().map(Address::as_str);
     let is_own = |name: &str, address: &str| name == status.answered_by || Some(address) == told;

@@ -35,35 +35,43 @@ pub enum BridgeError {
         #[source]
         source: io::Error,
     },
-    #[error("nothing was changed: the process that would undo the change does not start")]
+    #[error("nothing was changed: failed to start the rollback process")]
     Watcher(#[source] io::Error),
     #[error(
-        "this host belongs to a cluster, but its server at {address} does not say which others there are ({reason}): \
-         start it first"
+        "failed to get the cluster members from this host's server at {address} ({reason}): start \
+         the server first"
     )]
     Server { address: String, reason: String },
     #[error(
-        "NetworkManager sets up {card}, and would work against this. It can make the bridge itself: give {bridge} the \
-         addresses of {card} if they are fixed, and do it at the console of the host: \
-         nmcli connection add type bridge con-name {bridge} ifname {bridge} bridge.stp no bridge.mac-address {mac} && \
-         nmcli connection add type ethernet con-name {bridge}-card ifname {card} master {bridge} && \
-         nmcli connection up {bridge}-card",
+        "{card} is managed by NetworkManager, which would conflict with this change. Create the \
+         bridge with NetworkManager instead, at the host's console, and assign any static \
+         addresses of {card} to {bridge}: nmcli connection add type bridge con-name {bridge} \
+         ifname {bridge} bridge.stp no bridge.mac-address {mac} && nmcli connection add type \
+         ethernet con-name {bridge}-card ifname {card} master {bridge} && nmcli connection up \
+         {bridge}-card",
         bridge = LAN_BRIDGE
     )]
     NetworkManager { card: String, mac: String },
     #[error(
-        "VMs of this host use {0} directly, so it cannot be in a bridge: stop those with a card in lan, and try again"
+        "cannot add {0} to a bridge while VMs on this host use it directly: stop the VMs with a \
+         network card in lan, and try again"
     )]
     InUse(String),
-    #[error("VMs of this host are connected to the bridge: stop them, or move them to other hosts ({0})")]
+    #[error(
+        "VMs on this host are connected to the bridge: stop them, or migrate them to other hosts \
+         ({0})"
+    )]
     HasVms(String),
-    #[error("no contact, so the network of this host is again what it was: {0}")]
+    #[error("connectivity check failed, so the network change was rolled back: {0}")]
     NoContact(String),
-    #[error("there was no contact in time, so the network of this host is again what it was")]
+    #[error("connectivity check timed out, so the network change was rolled back")]
     TooLate,
-    #[error("no contact, and the old network of this host is not back: run 'ip -force -batch {0}' at its console")]
+    #[error(
+        "connectivity check failed, and the rollback also failed: run 'ip -force -batch {0}' at \
+         this host's console"
+    )]
     NotBack(PathBuf),
-    #[error("{0} does not exist, so 'setup-bridge' has made no bridge on this host")]
+    #[error("no bridge was created by 'setup-bridge' on this host: {0} does not exist")]
     NotOurs(PathBuf),
 }
 
@@ -124,22 +132,24 @@ pub async fn set_up(config: &Config, named: Option<&CardName>, is_dry: bool) -> 
     if is_dry {
         print_plan(&change);
         for file in &made.files {
-            println!("\n{} becomes:\n\n{}", file.path.display(), file.new);
+            println!("\nNew content of {}:\n\n{}", file.path.display(), file.new);
         }
     } else {
         let others = other_servers(config).await?;
         let contact = Contact { gateway, others };
         switch(config, &made.card, &change, &contact, LAN_BRIDGE).await?;
         let stored = made.store(&Made::path(config));
-        println!("{} is in the bridge {LAN_BRIDGE}, and this host has contact", made.card);
+        println!("added {} to bridge {LAN_BRIDGE}; connectivity check passed", made.card);
         stored?;
         for file in &made.files {
-            println!("changed for the next boot: {}", file.path.display());
+            println!("updated for the next boot: {}", file.path.display());
         }
     }
     if keeper == Keeper::Unknown {
         println!(
-            "\nNothing known sets up {} at boot. To have the bridge then, let the host run:\n",
+            "\n\
+             No supported network configuration was found for {}. To make the bridge persistent, \
+             run these commands at boot:\n",
             made.card
         );
         println!("ip -batch - <<END\n{}END", change.commands);
@@ -163,7 +173,7 @@ pub async fn remove(config: &Config, is_dry: bool) -> Result<(), BridgeError> {
     if is_dry {
         print_plan(&change);
         for file in &made.files {
-            println!("{} becomes what it was", file.path.display());
+            println!("{} would be restored", file.path.display());
         }
         return Ok(());
     }
@@ -171,11 +181,14 @@ pub async fn remove(config: &Config, is_dry: bool) -> Result<(), BridgeError> {
     switch(config, card, &change, &Contact { gateway, others }, card).await?;
     for file in &made.files {
         if !file.take_back()? {
-            println!("edited since, so it stays: {}", file.path.display());
+            println!(
+                "not restored, because it was modified after the bridge was created: {}",
+                file.path.display()
+            );
         }
     }
     std::fs::remove_file(&path).map_err(BridgeError::file(&path))?;
-    println!("{card} has its addresses back, and this host has contact");
+    println!("restored the addresses of {card}; connectivity check passed");
     say_lease(&found, made.keeper, card);
     Ok(())
 }
@@ -205,7 +218,7 @@ async fn switch(
 
 fn print_plan(change: &Change) {
     println!("ip -batch - <<END\n{}END", change.commands);
-    println!("\nWithout contact, this undoes it:\n");
+    println!("\nRollback commands, run if connectivity is lost:\n");
     println!("ip -force -batch - <<END\n{}END", change.undo);
 }
 
@@ -216,6 +229,10 @@ fn say_lease(found: &Settled, keeper: Keeper, link: &str) {
             Keeper::Networkd => "run 'systemctl restart systemd-networkd'",
             _ => "reboot this host",
         };
-        println!("\nThe address comes by DHCP. So that it is renewed on {link}, {remedy} before the lease ends.");
+        println!(
+            "\n\
+             The address is assigned by DHCP. To renew it on {link}, {remedy} before the lease \
+             expires."
+        );
     }
 }

@@ -101,7 +101,7 @@ pub async fn watch(directory: &Path) -> Result<(), BridgeError> {
     if !refused.exists() {
         return Ok(());
     }
-    tracing::warn!("nobody has confirmed the change of this host's network, so it is undone now");
+    tracing::warn!("the network change was not confirmed, rolling back");
     plasmavmc_net::bridge::undo(&commands).await?;
     std::fs::remove_file(&refused).map_err(BridgeError::file(&refused))
 }

@@ -86,14 +86,16 @@ fn judge(view: &ClusterView, joins: &HostRecord) -> Result<Entry, ClusterError> 
 }
 
 fn record_of(request: &AdmitRequest) -> Result<HostRecord, ApiError> {
-    let mut checks = Checks::of("host that joins");
+    let mut checks = Checks::of("join request");
     let id = checks.take("host_id", request.host_id.parse::<HostId>());
     let name = checks.take("name", request.name.parse::<HostName>());
     let api = checks.take("api_address", request.api_address.parse::<Address>());
     let cluster = checks.take("cluster_address", request.cluster_address.parse::<Address>());
     let (Some(id), Some(name), Some(api), Some(cluster)) = (id, name, api, cluster) else {
         checks.finish(())?;
-        return Err(ApiError::Internal("a field is missing without a problem".to_owned()));
+        return Err(ApiError::Internal(
+            "a field is missing, but validation reported no error".to_owned(),
+        ));
     };
     let record = HostRecord::new(id, name, vec![api])?.with_cluster_address(Some(cluster));
     Ok(record.with_witness(request.witness))
@@ -193,7 +195,7 @@ mod tests {
     fn a_host_that_joins_takes_nothing_from_one_that_is_there() {
         check(&record(3, "gamma", "10.0.0.3"), Ok(Entry::New));
         check(&record(2, "beta", "10.0.0.2"), Ok(Entry::Repeated));
-        let taken = "host alpha (00000000-0000-0000-0000-000000000001), which belongs to the cluster already";
+        let taken = "host alpha (00000000-0000-0000-0000-000000000001), which is already in the cluster";
         check(&record(1, "alpha", "10.0.0.1"), Err(taken));
         check(&record(1, "alpha", "10.0.0.9"), Err(taken));
         check(&record(1, "gamma", "10.0.0.3"), Err(taken));
@@ -202,10 +204,10 @@ mod tests {
             Err("remove it from the cluster as dead"),
         );
         check(&record(2, "beta", "10.0.0.2").with_witness(true), Err("host beta"));
-        check(&record(3, "alpha", "10.0.0.3"), Err("has a host alpha already"));
+        check(&record(3, "alpha", "10.0.0.3"), Err("host alpha already exists"));
         check(
             &record(3, "gamma", "10.0.0.1"),
-            Err("10.0.0.1:50051 is the address of host alpha"),
+            Err("10.0.0.1:50051 is already in use by host alpha"),
         );
     }
 }

@@ -122,8 +122,9 @@ impl Enrolment {
         let ip = own_ip(known).await;
         if let Some(known) = known.filter(|known| *known != ip && self.starter.config.cluster_advertise.is_none()) {
             tracing::warn!(
-                "this host has {ip} instead of the address {known}. The others learn this as soon as a majority of the \
-                 hosts is connected. If too many addresses have changed at once, give the hosts the old ones again"
+                "the address of this host changed from {known} to {ip}. The other hosts are \
+                 updated as soon as a majority is connected. If too many addresses changed at the \
+                 same time, restore the old addresses"
             );
         }
         let presence = self.presence(ip, authority)?;
@@ -189,7 +190,7 @@ impl Enrolment {
         }
         let started = self.starter.run(joined).await.map_err(cannot_found)?;
         let place = self.settle(started, running).await?;
-        tracing::info!(host = %record.name(), "founded a cluster");
+        tracing::info!(host = %record.name(), "created a cluster");
         Ok(place)
     }
 
@@ -199,8 +200,8 @@ impl Enrolment {
         let ip = own_ip(None).await;
         if self.starter.config.cluster_advertise.is_none() && ip.is_loopback() {
             tracing::warn!(
-                "this machine has no default route, so no host can join yet: connect the network and restart this \
-                 server, or start it with --cluster-advertise"
+                "this host has no default route, so no other host can join yet: connect the \
+                 network and restart this server, or start it with --cluster-advertise"
             );
         }
         let Starter { identity, config, .. } = &self.starter;
@@ -263,7 +264,7 @@ impl Enrolment {
         }
         let node = running.map(|running| &running.place.node);
         let cluster = node.and_then(|node| Some(node.member().ok()?.cluster_id().to_owned()));
-        let cluster = cluster.unwrap_or_else(|| "it does not run: restart this server".to_owned());
+        let cluster = cluster.unwrap_or_else(|| "its cluster member is not running: restart this server".to_owned());
         Err(ClusterError::AlreadyMember(cluster).into())
     }
 
@@ -283,7 +284,7 @@ impl Enrolment {
             let answer = tokio::time::timeout(ADMIT_WITHIN, asked).await;
             let late = |_| {
                 Err(Status::deadline_exceeded(format!(
-                    "no answer within {} s",
+                    "no response within {} s",
                     ADMIT_WITHIN.as_secs()
                 )))
             };
@@ -310,7 +311,7 @@ impl Enrolment {
     ) -> Result<(IpAddr, AdmitResponse), Status> {
         let Starter { identity, config, .. } = &self.starter;
         let ip = source_to(server.as_str()).await;
-        let ip = ip.map_err(|error| Status::unavailable(format!("it cannot be reached: {error}")))?;
+        let ip = ip.map_err(|error| Status::unavailable(format!("unreachable: {error}")))?;
         let addresses = Addresses::of(config, self.listens, ip);
         let addresses = addresses.map_err(|invalid| Status::invalid_argument(invalid.to_string()))?;
         let options = ConnectOptions {
@@ -362,18 +363,18 @@ impl Enrolment {
                 match self.try_refresh(place, &found, &leadership).await {
                     Ok(Refreshed::Removed) => {
                         tracing::error!(
-                            "this host was removed from its cluster: to let it join again, start it with an empty \
-                             directory"
+                            "this host was removed from its cluster: to rejoin, start the server \
+                             with an empty data directory"
                         );
                         return;
                     }
                     Ok(refreshed) => {
                         if refreshed == Refreshed::Changed {
-                            tracing::info!("the cluster knows this host's addresses and name anew");
+                            tracing::info!("updated this host's addresses and name in the cluster");
                         }
                         written = Some(found.cluster);
                     }
-                    Err(error) => tracing::debug!(%error, "this host's record is not refreshed yet"),
+                    Err(error) => tracing::debug!(%error, "failed to update this host's record, retrying"),
                 }
             }
             tokio::time::sleep(LOOK_AGAIN).await;
@@ -398,7 +399,7 @@ impl Enrolment {
             .cache
             .read(|view| records::namesake(view, &record).map(HostRecord::id));
         if let Some(host) = namesake {
-            tracing::error!(%host, name = %record.name(), "another host has this name already: give this one another");
+            tracing::error!(%host, name = %record.name(), "the name is already in use by another host: choose a different name for this host");
             return Ok(Refreshed::AsItWas);
         }
         records::refresh(kv, &record, settings.as_ref()).await
@@ -438,9 +439,11 @@ fn reason_of(status: &Status) -> String {
     let reason = chain(cause);
     // With these words, TLS refuses a certificate, and an answer without encryption.
     if reason.contains("invalid peer certificate") {
-        "it belongs to another cluster than this invitation, or has a new key since".to_owned()
+        "the server belongs to another cluster, or the cluster key was rotated after the \
+         invitation was created"
+            .to_owned()
     } else if reason.contains("received corrupt message") {
-        "the server there belongs to no cluster".to_owned()
+        "the remote server is not part of a cluster".to_owned()
     } else {
         reason
     }

@@ -21,13 +21,13 @@ pub enum IdentityError {
         #[source]
         source: io::Error,
     },
-    #[error("{path} cannot be understood ({reason}); it says who this host is: repair it, or put back a copy")]
+    #[error("invalid host identity file {path} ({reason}): repair it, or restore it from a backup")]
     Damaged { path: PathBuf, reason: String },
-    #[error("the name of this machine cannot be that of a host: give one with --name")]
+    #[error("the system host name is not valid as a name in the cluster: specify one with --name")]
     Name(#[source] Invalid),
     #[error(
-        "this host belongs to its cluster as one that runs VMs, so it cannot be a witness: remove it from the \
-         cluster, and let the witness join with an empty directory"
+        "this host is a regular cluster member and cannot become a witness: remove it from the \
+         cluster, then join as a witness with an empty data directory"
     )]
     NoWitness,
 }

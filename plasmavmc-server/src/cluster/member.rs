@@ -78,23 +78,24 @@ const PART_STOPS_WITHIN: Duration = Duration::from_millis(600);
 pub enum MemberError {
     #[error(transparent)]
     Bind(#[from] BindError),
-    #[error("the store: {0}")]
+    #[error("failed to start the store: {0}")]
     Store(#[from] StartError),
     #[error(
-        "{0} has no ca.pem, by which the hosts of the cluster trust each other: copy this directory from another host \
-         of the cluster. If none has it, the cluster is from an earlier version: 'plasmavmc-server recover' on one \
-         host makes a new cluster with the same VMs. Shut the others down, and let them join it with an empty directory"
+        "the cluster CA certificate ca.pem is missing from {0}: copy this directory from another \
+         host of the cluster. If no host has it, the cluster was created by an earlier version: \
+         run 'plasmavmc-server recover' on one host to create a new cluster with the same VMs. \
+         Shut down the other hosts, and rejoin them with an empty data directory"
     )]
     NoAuthority(PathBuf),
     #[error(transparent)]
     Tls(#[from] plasmavmc_identity::IdentityError),
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    #[error("the address it listens on is none that can be advertised; say with --advertise where clients reach it")]
+    #[error("the listen address cannot be advertised: specify the address for clients with --advertise")]
     Advertise(#[from] Invalid),
-    #[error("the host agent: {0}")]
+    #[error("failed to start the host agent: {0}")]
     Agent(#[from] plasmavmc_host::agent::AgentError),
-    #[error("a part of the server has died")]
+    #[error("a server component stopped unexpectedly")]
     Died,
 }
 
@@ -328,25 +329,25 @@ impl Running {
     pub async fn stop(self) {
         self.stop_controller.cancel();
         if let Some(exposing) = self.exposing {
-            part_ends("the exposed ports", async {
+            part_ends("port forwarding", async {
                 // It ends with the streams of the API. A panic in that task has already been logged.
                 let _ = exposing.await;
             })
             .await;
         }
-        part_ends("the task for new keys", async {
+        part_ends("the key rotation task", async {
             // The same.
             let _ = self.rekeying.await;
         })
         .await;
-        part_ends("the operations", self.place.backend.engine.stopped()).await;
+        part_ends("the operation engine", self.place.backend.engine.stopped()).await;
         part_ends("the controller", self.controller.ended()).await;
         if let Some(agent) = self.agent {
-            part_ends("the agent", agent.stop()).await;
+            part_ends("the host agent", agent.stop()).await;
         }
         self.stop_cache.cancel();
         self.stop_port.cancel();
-        part_ends("the member of the store", self.node.shutdown()).await;
+        part_ends("the store member", self.node.shutdown()).await;
         part_ends("the cluster port", async {
             // A panic in that task has already been logged.
             let _ = self.port.await;
@@ -448,6 +449,9 @@ fn agent_config(config: &Config) -> AgentConfig {
 
 async fn part_ends(what: &str, ending: impl Future<Output = ()>) {
     if tokio::time::timeout(PART_STOPS_WITHIN, ending).await.is_err() {
-        tracing::warn!("{what} did not end in time; it is left behind, and nothing acknowledged is lost");
+        tracing::warn!(
+            "timed out waiting for {what} to stop; continuing the shutdown, no acknowledged \
+             writes are lost"
+        );
     }
 }

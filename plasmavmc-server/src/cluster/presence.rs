@@ -126,7 +126,7 @@ pub async fn source_to(server: impl ToSocketAddrs) -> io::Result<IpAddr> {
     let mut found: Vec<SocketAddr> = lookup_host(server).await?.collect();
     // By default, servers listen on all IPv4 addresses.
     found.sort_by_key(SocketAddr::is_ipv6);
-    let mut failure = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    let mut failure = io::Error::new(io::ErrorKind::NotFound, "the name did not resolve to an address");
     for address in found {
         match source_of(address).await {
             Ok(source) => return Ok(source),

@@ -18,7 +18,8 @@ const FOUND_WITHIN: Duration = Duration::from_secs(10);
 
 /// The settings of the cluster, for a change that builds on them.
 pub fn settings(view: &ClusterView) -> Result<Stored<ClusterConfig>, ApiError> {
-    let missing = || ApiError::Internal("the settings of the cluster are not there, or of a later version".to_owned());
+    let missing =
+        || ApiError::Internal("the cluster configuration is missing, or was written by a newer version".to_owned());
     view.config.get(&TheCluster).cloned().ok_or_else(missing)
 }
 
@@ -35,7 +36,7 @@ pub async fn found(kv: &dyn Kv, mut leadership: watch::Receiver<bool>, record: &
     // The result of `wait_for` locks the value, so drop it at once.
     let leads = async { leadership.wait_for(|leads| *leads).await.is_ok() };
     if !matches!(tokio::time::timeout(FOUND_WITHIN, leads).await, Ok(true)) {
-        let reason = "the founder does not lead itself".to_owned();
+        let reason = "the first member did not become leader".to_owned();
         return Err(KvError::NoLeader { reason }.into());
     }
     let write = Transaction::new()

@@ -38,11 +38,8 @@ pub async fn remove(place: &Member, host: &str, is_dead: bool) -> Result<(), Api
         vm: None,
         host: Some(id),
         text: match is_dead {
-            true => format!(
-                "host {} was taken out: its operator says that it is off for good",
-                record.name()
-            ),
-            false => format!("host {} was taken out", record.name()),
+            true => format!("host {} was removed: an operator declared it dead", record.name()),
+            false => format!("host {} was removed", record.name()),
         },
         evidence: Vec::new(),
     };
@@ -94,10 +91,11 @@ fn removable(view: &ClusterView, heard: &Heard, own: HostId, host: &str, is_dead
             vms = format!("{vms} and {more} more");
         }
         let remedy = match state {
-            HostState::Alive => "stop them and drain the host, or delete them, first",
+            HostState::Alive => "first stop the VMs and drain the host, or delete them",
             _ => {
-                "bring the host back, so that it can say what became of them; or, if it is off and will never come \
-                 back, say so (`dead`): they then start elsewhere, where their disks can be reached"
+                "bring the host back online so that it can report their state; or, if it is \
+                 permanently powered off, confirm this (`dead`): the VMs then start on other \
+                 hosts that can access their disks"
             }
         };
         return Err(ClusterError::HostHasVms { host, vms, remedy }.into());

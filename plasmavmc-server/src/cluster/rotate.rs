@@ -45,7 +45,7 @@ pub async fn rotate(place: &Member) -> Result<String, ApiError> {
     }
     let authority = offer(place).await?;
     complete(place, &authority).await?;
-    tracing::info!(%authority, "the key of the cluster was replaced");
+    tracing::info!(%authority, "rotated the cluster key");
     Ok(authority)
 }
 
@@ -118,7 +118,7 @@ fn all_answer(answers: &[Answer]) -> Result<(), ApiError> {
     let silent = answers.iter().filter_map(|(host, shown)| {
         let status = shown.as_ref().err()?;
         let why = match status.code() {
-            Code::Unimplemented => "its server has an earlier version",
+            Code::Unimplemented => "its server runs an older version",
             _ => status.message(),
         };
         Some(format!("{host} ({why})"))
@@ -147,7 +147,7 @@ async fn write(place: &Member, authority: &str, step: KeyStep) -> Result<(), Api
 }
 
 fn next_step(view: &ClusterView, next: &KeyChange) -> Result<Option<Transaction>, ApiError> {
-    let missing = || ApiError::Internal("the settings of the cluster are missing".to_owned());
+    let missing = || ApiError::Internal("the cluster configuration is missing".to_owned());
     let settings = view.config.get(&TheCluster).ok_or_else(missing)?;
     let now = settings.value.key_change.as_ref();
     if now == Some(next) {
@@ -183,11 +183,11 @@ pub async fn warning(place: &Member) -> Option<String> {
     let hosts = shown_by_all(place).await;
     let behind = match rekey::behind(&change.authority, &hosts).as_slice() {
         [] => String::new(),
-        hosts => format!(" ({} without the new one)", hosts.join(", ")),
+        hosts => format!(" (new key missing on {})", hosts.join(", ")),
     };
     Some(format!(
-        "the key of the cluster is being replaced, and the old one is still accepted{behind}: if this stays so, \
-         rotate the CA again"
+        "cluster key rotation is in progress, and the old key is still accepted{behind}: if this \
+         persists, rotate the CA again"
     ))
 }
 
@@ -211,7 +211,7 @@ pub async fn follow(place: Arc<Member>, ports: [PortTls; 2]) {
                 }
             }
             Err(error) => {
-                tracing::warn!(%error, "this host cannot take the new key of the cluster yet");
+                tracing::warn!(%error, "failed to install the new cluster key, retrying");
                 tokio::select! {
                     () = place.backend.stop.cancelled() => return,
                     () = sleep(TRY_AGAIN) => {}

@@ -78,7 +78,7 @@ impl Calls for ClusterService {
         let invitation = request.get_ref().invitation.parse::<Invitation>();
         let invitation = invitation.map_err(|problem| ApiError::Field {
             field: "invitation".to_owned(),
-            problem: format!("cannot be read: {problem}"),
+            problem: format!("is invalid: {problem}"),
         })?;
         let place = self.enrolment.join(invitation).await?;
         Ok(Response::new(status::status(&place, &Scope::All).await?))
@@ -101,7 +101,7 @@ impl Calls for ClusterService {
         let is_encrypted = remote.is_some_and(|remote| remote.is_encrypted);
         // The answer has the key of the cluster.
         if !is_encrypted {
-            return Err(Status::permission_denied("hosts join over TLS only"));
+            return Err(Status::permission_denied("joining a cluster requires TLS"));
         }
         Ok(Response::new(admit::admit(&*self.place()?, request.get_ref()).await?))
     }

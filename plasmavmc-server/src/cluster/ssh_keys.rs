@@ -27,7 +27,7 @@ pub async fn set(backend: &Backend, role: Role, asked: &SetSshKeysRequest) -> Re
     });
     let ssh_keys = set.await?;
     if *asked != SetSshKeysRequest::default() {
-        tracing::info!(keys = ssh_keys.len(), "the SSH keys for new VMs were set");
+        tracing::info!(keys = ssh_keys.len(), "updated the SSH keys for new VMs");
     }
     Ok(ssh_keys)
 }

@@ -66,14 +66,14 @@ pub async fn status(place: &Member, scope: &Scope) -> Result<ClusterStatus, ApiE
     status.commit_latency_ms = commit_latency_ms;
     let mut warnings = store_warnings(&status, &store.problem, &store.repaired);
     let full_disk = place.commits.full_disk();
-    warnings.extend(full_disk.map(|error| format!("nothing can be changed: {error}")));
+    warnings.extend(full_disk.map(|error| format!("changes are blocked: {error}")));
     warnings.extend(rotate::warning(place).await);
     warnings.append(&mut status.warnings);
     let unreadable = backend.cache.unreadable();
     let unreadable = unreadable.iter().filter(|_| !scope.is_limited());
     warnings.extend(unreadable.map(|value| {
         format!(
-            "what is stored under {} cannot be read by this version: {}",
+            "this version cannot read the stored value {}: {}",
             value.key, value.problem
         )
     }));
@@ -90,7 +90,7 @@ fn of_view(view: &ClusterView, heard: &Heard) -> ClusterStatus {
         match shown.state {
             HostState::Alive => hosts_alive += 1,
             HostState::Witness => {}
-            HostState::New => warnings.push(format!("host {name} has not reported for duty yet")),
+            HostState::New => warnings.push(format!("host {name} has not come online yet")),
             HostState::Silent | HostState::Fenced if shown.is_away() => {}
             HostState::Silent | HostState::Fenced => warnings.push(format!("host {name}: {}", shown.reason)),
         }
@@ -247,17 +247,14 @@ fn store_warnings(status: &ClusterStatus, problem: &str, repaired: &str) -> Vec<
     let needed = voters.len() / 2 + 1;
     if !status.has_quorum {
         warnings.push(format!(
-            "no quorum: nothing can be changed until {needed} of the {} voters run and reach each other ({})",
+            "no quorum: changes are blocked until {needed} of the {} voters are running and \
+             connected ({})",
             voters.len(),
-            if problem.is_empty() {
-                "no answer in time"
-            } else {
-                problem
-            }
+            if problem.is_empty() { "timed out" } else { problem }
         ));
     } else if voters.len() > 1 && reachable == needed {
         warnings.push(format!(
-            "{reachable} of {} voters answer: if one more fails, nothing can be changed",
+            "{reachable} of {} voters are reachable: if one more fails, the cluster loses quorum",
             voters.len()
         ));
     }
@@ -267,13 +264,13 @@ fn store_warnings(status: &ClusterStatus, problem: &str, repaired: &str) -> Vec<
             false => "add a host or a witness, or remove one",
         };
         warnings.push(format!(
-            "{} voters survive no more failures than {} would: {remedy}",
+            "{} voters tolerate no more failures than {}: {remedy}",
             voters.len(),
             voters.len() - 1
         ));
     }
     let silent = voters.iter().filter(|member| member.is_witness && !member.is_reachable);
-    warnings.extend(silent.map(|member| format!("witness {} does not answer", member.name)));
+    warnings.extend(silent.map(|member| format!("witness {} is unreachable", member.name)));
     let lease_ms = status.freeze_after_ms as f64;
     if status.commit_latency_ms > lease_ms * SLOW_COMMIT_PART {
         warnings.push(format!(
@@ -284,7 +281,7 @@ fn store_warnings(status: &ClusterStatus, problem: &str, repaired: &str) -> Vec<
     }
     if !repaired.is_empty() {
         warnings.push(format!(
-            "this server's copy of the store was rebuilt when it started: {repaired}"
+            "this server's copy of the store was rebuilt at startup: {repaired}"
         ));
     }
     warnings
@@ -342,9 +339,13 @@ mod tests {
     fn a_person_is_told_what_cannot_be_lost() {
         check(&[true], true, &[]);
         check(&[true, true, true], true, &[]);
-        check(&[true, true, false], true, &["2 of 3 voters answer"]);
+        check(&[true, true, false], true, &["2 of 3 voters are reachable"]);
         check(&[true, false, false], false, &["no quorum"]);
-        check(&[true, true], true, &["2 of 2 voters answer", "2 voters survive"]);
-        check(&[true; 4], true, &["4 voters survive no more failures than 3"]);
+        check(
+            &[true, true],
+            true,
+            &["2 of 2 voters are reachable", "2 voters tolerate"],
+        );
+        check(&[true; 4], true, &["4 voters tolerate no more failures than 3"]);
     }
 }

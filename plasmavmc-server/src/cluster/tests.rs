@@ -98,7 +98,7 @@ async fn a_host_with_an_invitation_gets_the_keys_of_the_cluster_and_others_get_n
         ..invitation.clone()
     };
     let refused = second.refused(&guessed).await;
-    assert!(refused.contains("not one of this cluster"), "{refused}");
+    assert!(refused.contains("not valid for this cluster"), "{refused}");
     let user = User {
         password_hash: None,
         role: Role::Admin,
@@ -115,13 +115,13 @@ async fn a_host_with_an_invitation_gets_the_keys_of_the_cluster_and_others_get_n
         ..invitation.clone()
     };
     let refused = second.refused(&of_person).await;
-    assert!(refused.contains("is for a person"), "{refused}");
+    assert!(refused.contains("is for a user login"), "{refused}");
     let nowhere = Invitation {
         servers: vec![third.listens.to_string().parse().unwrap()],
         ..invitation.clone()
     };
     let refused = second.refused(&nowhere).await;
-    assert!(refused.contains("belongs to no cluster"), "{refused}");
+    assert!(refused.contains("is not part of a cluster"), "{refused}");
     assert!(second.authority().is_none());
 
     second.enrolment.join(invitation.clone()).await.unwrap();
@@ -130,7 +130,7 @@ async fn a_host_with_an_invitation_gets_the_keys_of_the_cluster_and_others_get_n
         place.keys.shown().fingerprint()
     );
     let refused = third.refused(&invitation).await;
-    assert!(refused.contains("used up"), "{refused}");
+    assert!(refused.contains("no uses left"), "{refused}");
     assert!(third.authority().is_none());
     for server in [third, second, first] {
         server.ends().await;
@@ -150,13 +150,13 @@ async fn a_new_key_reaches_all_hosts_and_invitations_of_before_give_it_to_nobody
         assert_eq!(server.authority().unwrap().fingerprint(), new);
     }
     let refused = third.refused(&invitation).await;
-    assert!(refused.contains("new key"), "{refused}");
+    assert!(refused.contains("key was rotated"), "{refused}");
     let adapted = Invitation {
         authority: new,
         ..invitation
     };
     let refused = third.refused(&adapted).await;
-    assert!(refused.contains("not one of this cluster"), "{refused}");
+    assert!(refused.contains("not valid for this cluster"), "{refused}");
     let (invitation, _) = tokens::create(&place, 0, 1).await.unwrap();
     third.enrolment.join(invitation).await.unwrap();
     assert_eq!(third.authority().unwrap().fingerprint(), new);

@@ -90,7 +90,7 @@ fn all_can_follow(view: &ClusterView) -> Result<(), ApiError> {
 fn decided(before: &Timings, after: &Timings) -> Decision {
     let changed = |name: &str, before: u64, after: u64| {
         let (was, is) = (seconds(before), seconds(after));
-        (before != after).then(|| format!("{name} {is}, which was {was}"))
+        (before != after).then(|| format!("{name} {is} (was {was})"))
     };
     let changes = [
         changed("heartbeat", before.heartbeat_ms, after.heartbeat_ms),
@@ -103,8 +103,8 @@ fn decided(before: &Timings, after: &Timings) -> Decision {
         kind: KIND.to_owned(),
         vm: None,
         host: None,
-        text: format!("the timings of the cluster were changed: {}", changes.join("; ")),
-        evidence: vec!["an operator asked for it".to_owned()],
+        text: format!("cluster timings changed: {}", changes.join("; ")),
+        evidence: vec!["requested by an operator".to_owned()],
     }
 }
 
@@ -193,8 +193,8 @@ mod tests {
         assert_eq!(
             decisions(&cluster),
             [
-                "the timings of the cluster were changed: heartbeat 0.5 s, which was 1.0 s; freeze after 2.5 s, which was 4.0 s; \
-                 failover after 4.0 s, which was 6.0 s"
+                "cluster timings changed: heartbeat 0.5 s, which was 1.0 s; freeze after 2.5 s, \
+                 which was 4.0 s; failover after 4.0 s, which was 6.0 s"
             ]
         );
         // A repeated request writes nothing.

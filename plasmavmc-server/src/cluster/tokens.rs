@@ -46,7 +46,7 @@ fn require(holds: bool, field: &str, value: u32, most: u32) -> Result<(), ApiErr
     }
     Err(ApiError::Field {
         field: field.to_owned(),
-        problem: format!("is {value}, at most {most} is allowed"),
+        problem: format!("must be at most {most}, not {value}"),
     })
 }
 

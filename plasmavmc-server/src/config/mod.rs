@@ -39,7 +39,7 @@ pub enum ConfigError {
     #[error(transparent)]
     CommandLine(#[from] clap::Error),
     /// All mistakes in the settings, each with its place.
-    #[error("{} wrong:\n  {}", if .0.len() == 1 { "one setting is" } else { "some settings are" }, .0.join("\n  "))]
+    #[error("invalid {}:\n  {}", if .0.len() == 1 { "setting" } else { "settings" }, .0.join("\n  "))]
     Settings(Vec<String>),
 }
 
@@ -177,7 +177,7 @@ fn without_secret(error: clap::Error, line: &[OsString]) -> ConfigError {
     let shown = matches!(error.get(ContextKind::InvalidArg), Some(ContextValue::String(word)) if is_flag(word));
     match joins && is_unknown && !shown {
         true => {
-            let problem = "--join: the invitation is one word, without spaces: copy it again";
+            let problem = "--join: the invitation must not contain spaces: copy it again";
             ConfigError::Settings(vec![problem.to_owned()])
         }
         false => error.into(),
@@ -217,7 +217,7 @@ impl Checks {
     fn refuse(&mut self, setting: &str, problem: impl std::fmt::Display) {
         let place = match self.values.get(setting) {
             Some(given) => given.place.clone(),
-            None => format!("{setting} (by default)"),
+            None => format!("{setting} (default)"),
         };
         self.problems.push(format!("{place}: {problem}"));
     }
@@ -241,8 +241,8 @@ impl Checks {
         };
         if address.parse().is_ok_and(|address| is_unspecified(&address)) {
             let problem = format!(
-                "{address} means every address of this machine, which nobody can connect to: write the one that others \
-                 connect to, or leave this out"
+                "{address} is a wildcard address and cannot be advertised: specify an address \
+                 that others can connect to, or omit this setting"
             );
             self.refuse(place, problem);
             return None;
@@ -252,7 +252,7 @@ impl Checks {
 
     fn beginning(&mut self, settings: &Settings) -> Beginning {
         if settings.init && settings.server.witness {
-            let problem = "a witness cannot found a cluster: it runs no VMs; begin with --init on a host that does";
+            let problem = "a witness cannot create a cluster: use --init on a host that runs VMs";
             self.refuse("witness", problem);
         }
         match &settings.join {
@@ -270,7 +270,7 @@ impl Checks {
                 Err(_) => self.problems.push(format!("{place}: a pool needs a name and a path")),
                 Ok(pool) if pools.iter().any(|other| other.name == pool.name) => {
                     self.problems
-                        .push(format!("{place}: there are two pools {}", pool.name));
+                        .push(format!("{place}: duplicate pool name {}", pool.name));
                 }
                 Ok(pool) => pools.push(pool),
             }

@@ -21,7 +21,8 @@ impl FromStr for CalledName {
         match format!("{name}:1").parse::<Address>() {
             Ok(_) => Ok(Self(name.to_owned())),
             Err(_) => Err(format!(
-                "{name:?} is no host name: write it without scheme and port, such as \"vms.example.com\""
+                "invalid host name {name:?}: expected a name without scheme or port, such as \
+                 \"vms.example.com\""
             )),
         }
     }

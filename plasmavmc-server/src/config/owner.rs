@@ -14,7 +14,7 @@ fn find_in(name: &str, passwd_file: &Path, group_file: &Path) -> Result<Owner, S
     let read =
         |path: &Path| std::fs::read_to_string(path).map_err(|error| format!("cannot read {}: {error}", path.display()));
     let (passwd, group) = (read(passwd_file)?, read(group_file)?);
-    let unknown = || format!("there is no user {name:?} in {}", passwd_file.display());
+    let unknown = || format!("user {name:?} not found in {}", passwd_file.display());
     let entry = passwd
         .lines()
         .map(|line| line.split(':').collect::<Vec<_>>())
@@ -23,7 +23,7 @@ fn find_in(name: &str, passwd_file: &Path, group_file: &Path) -> Result<Owner, S
     let number = |at: usize| entry.get(at).and_then(|text| text.parse::<u32>().ok());
     let (Some(uid), Some(gid)) = (number(2), number(3)) else {
         return Err(format!(
-            "the line of {name:?} in {} is malformed",
+            "the entry for {name:?} in {} is malformed",
             passwd_file.display()
         ));
     };
@@ -54,7 +54,7 @@ mod tests {
         let find = |name| find_in(name, &passwd, &group);
         let owner = find("vm").unwrap();
         assert_eq!((owner.uid, owner.gid, owner.groups), (64, 65, vec![65, 108]));
-        assert!(find("nobody").unwrap_err().contains("no user"));
+        assert!(find("nobody").unwrap_err().contains("not found in"));
         assert!(find("bad").unwrap_err().contains("malformed"));
     }
 }

@@ -19,20 +19,22 @@ use plasmavmc_types::{Address, CardName, HostName, InstanceNonce, PoolName};
 use super::name::CalledName;
 use super::owner;
 
-/// Runs virtual machines on this host, as one of a cluster whose hosts watch each other.
+/// Runs virtual machines on this host as part of a PlasmaVMC cluster.
 #[derive(Debug, clap::Parser)]
 #[command(name = "plasmavmc-server", version, after_long_help = LESSON)]
 pub struct Settings {
-    /// Settings file [default: server.toml in --dir, else /etc/plasmavmc/server.toml, if there is one]
+    /// Configuration file [default: server.toml in --dir, otherwise /etc/plasmavmc/server.toml, if
+    /// it exists]
     #[arg(long, value_name = "FILE", global = true)]
     config: Option<PathBuf>,
-    /// Found a new cluster of this host, if it belongs to none
+    /// Create a new cluster, unless this host is already part of one
     #[arg(long, conflicts_with = "join")]
     pub init: bool,
-    /// Join a cluster, if this host belongs to none: the line that `plasmavmc cluster token` printed on a host of it
+    /// Join a cluster with an invitation from `plasmavmc cluster token`, unless this host is
+    /// already part of one
     #[arg(long, value_name = "INVITATION", hide_env_values = true)]
     pub join: Option<Invitation>,
-    /// Check the settings, say what is wrong with them, and end
+    /// Validate the configuration, report any errors, and exit
     #[arg(long)]
     pub check_config: bool,
 
@@ -48,97 +50,102 @@ pub struct Settings {
 
 #[derive(Debug, clap::Args)]
 pub struct ServerSettings {
-    /// Keep everything in this one directory, and need no other: several servers then fit on one machine. In the
-    /// settings file, only what must survive a reboot is kept there [default: /var/lib/plasmavmc]
+    /// Data directory for all files of this server, so that several servers can run on one host. If
+    /// set in the configuration file, it only holds persistent state [default: /var/lib/plasmavmc]
     #[arg(long, global = true)]
     pub dir: Option<PathBuf>,
-    /// What this host is called in the cluster [default: its host name]
+    /// Name of this host in the cluster [default: the system host name]
     #[arg(long)]
     pub name: Option<HostName>,
-    /// Where clients call, and at which address exposed ports of VMs are open. 0.0.0.0 means all addresses of this
-    /// host. Connections from other machines are encrypted, and people have to log in
+    /// Listen address for clients; forwarded VM ports use the same IP address. 0.0.0.0 means all
+    /// addresses of this host. Remote connections require TLS and a login
     #[arg(long, value_name = "HOST:PORT", default_value = "0.0.0.0:50051")]
     pub listen: Listen,
-    /// Where the other servers call. Only hosts of the same cluster can connect
+    /// Listen address for other servers. Only hosts of the same cluster can connect
     #[arg(long, value_name = "HOST:PORT", default_value = "0.0.0.0:50052", value_parser = with_port)]
     pub cluster_listen: Listen,
-    /// Where clients reach this server [default: where it listens; if that is everywhere, the address from which it
-    /// has joined its cluster, or that of the default route]
+    /// Address advertised to clients [default: the listen address; if that is a wildcard, the
+    /// address from which this host joined its cluster, or that of the default route]
     #[arg(long, value_name = "HOST:PORT")]
     pub advertise: Option<Address>,
-    /// Where the other servers reach this one [default: likewise]
+    /// Address advertised to other servers [default: chosen as for --advertise]
     #[arg(long, value_name = "HOST:PORT")]
     pub cluster_advertise: Option<Address>,
-    /// The address of this host at which it receives the writes to replicas of disks, on ports that the kernel chooses
-    /// [default: that of --cluster-advertise]
+    /// Address on which this host receives disk replication traffic, on ephemeral ports [default:
+    /// that of --cluster-advertise]
     #[arg(long, value_name = "ADDRESS")]
     pub storage_address: Option<IpAddr>,
-    /// How many MiB per second this host sends at most for each disk whose replica it brings up to date [default: no
-    /// limit]
+    /// Outgoing bandwidth limit for syncing a replica, in MiB/s per disk [default: no limit]
     #[arg(long, value_name = "MIB")]
     pub resync_mb: Option<NonZeroU64>,
-    /// While guests on this host use their disks, a backup reads for only this part of the time. With 100, it never
-    /// pauses [default: 5]
+    /// Percentage of time that a backup spends reading while guests on this host use their disks.
+    /// 100 disables throttling [default: 5]
     #[arg(long, value_name = "PERCENT")]
     pub backup_percent: Option<NonZeroU32>,
-    /// More names that clients call this server by: of a proxy, or in a domain of your own. It answers by address, by
-    /// its host name and by names of private networks, such as pve1.lan; under any other name a web page could call it
+    /// Additional host names that clients use for this server, such as a proxy or a name in your
+    /// own domain. IP addresses, the system host name and private names such as pve1.lan are always
+    /// accepted; other names are rejected to prevent DNS rebinding
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     pub names: Vec<CalledName>,
-    /// Be a witness, if it belongs to no cluster yet: it votes and can lead, and runs no VMs, so that two hosts can
-    /// lose one and go on. It needs no QEMU: --join INVITATION --witness
+    /// Join as a witness, unless this host is already part of a cluster. A witness votes and can be
+    /// leader but runs no VMs, so that a two-host cluster survives a host failure. QEMU is not
+    /// required: --join INVITATION --witness
     #[arg(long, conflicts_with = "init")]
     pub witness: bool,
-    /// Refuse `plasmavmc cluster upgrade`. With it, the admins of the cluster can run any program as root on this host
+    /// Reject `plasmavmc cluster upgrade`, which lets cluster admins run any program as root on
+    /// this host
     #[arg(long)]
     pub no_remote_upgrade: bool,
 }
 
 #[derive(Debug, clap::Args)]
 pub struct VmSettings {
-    /// Directory of what ends with a boot; sockets and logs of VMs are in DIR/vms/ID [default: run in --dir, else
-    /// /run/plasmavmc]
+    /// Runtime directory, not needed after a reboot; VM sockets and logs are in DIR/vms/ID
+    /// [default: run in --dir, else /run/plasmavmc]
     #[arg(long, value_name = "DIR")]
     pub run_dir: Option<PathBuf>,
-    /// The QEMU to run [default: qemu-system-x86_64, wherever it is]
+    /// QEMU executable [default: qemu-system-x86_64, located automatically]
     #[arg(long, value_name = "PROGRAM", value_hint = ValueHint::CommandName)]
     pub qemu: Option<PathBuf>,
-    /// The guard, which keeps QEMUs while this program restarts [default: plasmavmc-guard beside it]
+    /// Guard executable, which supervises QEMU across server restarts [default: plasmavmc-guard in
+    /// the server's directory]
     #[arg(long, value_name = "PROGRAM", value_hint = ValueHint::CommandName)]
     pub guard: Option<PathBuf>,
-    /// The plasmavmc-agent that guests get, so that they report what they use. If this is no file, they get none
+    /// The plasmavmc-agent executable to install in guests for usage metrics. If this is not a
+    /// regular file, no agent is installed
     #[arg(
         long,
         value_name = "FILE",
         default_value = "/usr/share/plasmavmc/guest/plasmavmc-agent"
     )]
     pub guest_agent: PathBuf,
-    /// auto (a small guest shows whether KVM works), kvm or tcg
+    /// Accelerator: auto (detect KVM with a small test guest), kvm or tcg
     #[arg(long, value_name = "WHICH", default_value = "auto")]
     pub accel: Wanted,
-    /// Memory that VMs do not get: it is for this program, the guard and the page cache
+    /// Memory reserved for the server, the guard and the page cache, not allocated to VMs
     #[arg(long, value_name = "MIB", default_value = "512")]
     pub reserve_memory_mb: u64,
-    /// Processors that VMs do not get
+    /// CPUs reserved for the host, not allocated to VMs
     #[arg(long, value_name = "N", default_value = "0")]
     pub reserve_vcpus: u32,
-    /// How many virtual processors one real one carries
+    /// CPU overcommit ratio: vCPUs per host CPU
     #[arg(long, value_name = "N", default_value = "16", value_parser = value_parser!(u32).range(1..=1000))]
     pub vcpus_per_cpu: u32,
-    /// How much of the memory that is not reserved may be promised to VMs
+    /// Percentage of unreserved memory that can be allocated to VMs
     #[arg(long, value_name = "PERCENT", default_value = "100", value_parser = value_parser!(u32).range(1..=10_000))]
     pub memory_percent: u32,
-    /// User that QEMU runs as, where this program is root. VMs with disks or images do not start with it
+    /// User to run QEMU as, if the server runs as root. With this option, VMs with disks or images
+    /// cannot start
     #[arg(long, value_name = "USER", value_parser = owner::find)]
     pub run_as: Option<Owner>,
-    /// The cgroup (version 2) below which each VM gets its own
+    /// Parent cgroup (v2) for the per-VM cgroups
     #[arg(long, value_name = "DIR")]
     pub cgroup: Option<PathBuf>,
 }
 
 #[derive(Debug, clap::Args)]
 pub struct FileSettings {
-    /// Directories of disks, images and kernels that VMs may name by their path
+    /// Directories from which VMs can use disks, images and kernels by path
     #[arg(
         long = "allow-files",
         value_name = "DIR",
@@ -146,23 +153,24 @@ pub struct FileSettings {
         default_value = "/srv"
     )]
     pub allow: Vec<PathBuf>,
-    /// Images of your own that this host offers besides those of the usual distributions: [[image]] tables with name,
-    /// title, url, sha256, user and format
+    /// Catalogue of custom images, in addition to the built-in distributions: [[image]] tables with
+    /// name, title, url, sha256, user and format
     #[arg(long, value_name = "FILE")]
     pub images: Option<PathBuf>,
 }
 
 #[derive(Debug, clap::Args)]
 pub struct LogSettings {
-    /// What to log: error, warn, info, debug, trace, or such a level for each part
+    /// Log level: error, warn, info, debug or trace, globally or per module
     #[arg(long = "log", default_value = DEFAULT_FILTER, value_parser = log_filter)]
     pub filter: String,
-    /// Log JSON, one object a line
+    /// Log in JSON format, one object per line
     #[arg(long = "log-json")]
     pub json: bool,
 }
 
-/// A directory for disks. It is declared like the others, but can only stand in the file: once for each pool.
+/// A directory for disks. Declared like the other settings, but only valid in the configuration
+/// file, once per pool.
 #[derive(Debug, clap::Args)]
 pub struct PoolSettings {
     #[arg(long)]
@@ -173,10 +181,10 @@ pub struct PoolSettings {
     pub path: PathBuf,
 }
 
-/// What kind of storage a pool is.
+/// The storage type of a pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum PoolKind {
-    /// A directory of this host.
+    /// A local directory on this host.
     Dir,
     /// The same directory on every host that has the pool.
     Shared,
@@ -185,44 +193,47 @@ pub enum PoolKind {
 // What is done instead of running a server. As a doc comment, this would be the first line of the program's help.
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
-    /// Continue with this one member as a new cluster, if the majority of the old one is lost permanently
+    /// Create a new cluster from this member after the old cluster has permanently lost its
+    /// majority
     #[command(after_help = RECOVER_LESSON)]
     Recover(RecoverFlags),
-    /// Kill all VMs of this host at once, as the last step before it is switched off
+    /// Kill all VMs on this host immediately, as the last step before it powers off
     #[command(after_help = END_LESSON)]
     EndVms,
-    /// Confirm that this machine replaces an earlier one, which is off, as the same host
+    /// Confirm that this hardware replaces the host's previous hardware, which is powered off
     #[command(after_help = TAKE_OVER_LESSON)]
     TakeOver {
-        /// The number of the earlier one, from the log of the server
+        /// ID of the previous instance, from the server log
         instance: InstanceNonce,
     },
-    /// Put the network card of this host into a bridge, so that this host and its VMs in lan reach each other
+    /// Add this host's network card to a bridge, so that the host and its VMs in lan can reach each
+    /// other
     #[command(after_help = BRIDGE_LESSON)]
     SetupBridge {
         /// The network card [default: that of the default route]
         card: Option<CardName>,
-        /// Print every command and file, and change nothing
+        /// Print all commands and file changes without applying them
         #[arg(long)]
         dry_run: bool,
     },
-    /// Undo setup-bridge: the network card gets its addresses back
+    /// Undo setup-bridge and move the addresses back to the network card
     RemoveBridge {
-        /// Print every command and file, and change nothing
+        /// Print all commands and file changes without applying them
         #[arg(long)]
         dry_run: bool,
     },
-    /// Started by the two above: undoes their change if there is no contact
+    /// Started by setup-bridge and remove-bridge: rolls back their change if connectivity is lost
     #[command(hide = true)]
     UndoBridge { directory: PathBuf },
 }
 
 #[derive(Debug, clap::Args)]
 pub struct RecoverFlags {
-    /// Begin with what a backup knows (of 'plasmavmc cluster backup'), in a directory that belongs to no cluster
+    /// Restore a backup created by 'plasmavmc cluster backup' into a data directory that is not
+    /// part of a cluster
     #[arg(long, value_name = "FILE")]
     pub backup: Option<PathBuf>,
-    /// Do it; without this it is only said what would be done
+    /// Perform the recovery; without this flag, only show what would be done
     #[arg(long = "i-accept-that-what-only-the-lost-members-knew-is-lost")]
     pub accept: bool,
 }
@@ -249,7 +260,7 @@ pub fn variable(arg: &Arg) -> String {
 fn with_port(text: &str) -> Result<Listen, String> {
     match text.parse::<Listen>() {
         Ok(address) if address.port() == 0 => {
-            Err("port 0 would be another port at every start, and the cluster knows this server by it".to_owned())
+            Err("port 0 is not allowed: the cluster requires a fixed port for this server".to_owned())
         }
         parsed => parsed.map_err(|error| error.to_string()),
     }
@@ -263,15 +274,12 @@ fn log_filter(text: &str) -> Result<String, tracing_subscriber::filter::ParseErr
 const DEFAULT_FILTER: &str = "info,openraft=off,chunked_wal=warn,raft_log=warn";
 
 const END_LESSON: &str = "\
-The unit plasmavmc-guests does this at every shutdown, after the guests had time to power off. To do it by hand, run \
-'plasmavmc host prepare-shutdown --this-host' first. Otherwise, a running server starts the VMs again:
+The unit plasmavmc-guests does this at every shutdown, after the guests had time to power off. To do it manually, run 'plasmavmc host prepare-shutdown --this-host' first. Otherwise, a running server starts the VMs again:
 
   plasmavmc-server end-vms --dir ~/vms";
 
 const TAKE_OVER_LESSON: &str = "\
-A server recognises its host after a reboot by the board and the network cards. If too many of them are new, it starts \
-no VMs: this machine may have a copy of the disk, and the original may still run the same VMs. The log then shows this \
-command. Make sure that no such machine is on, run the command, and restart the server. VMs and disks stay as they are:
+After a reboot, the server identifies its host by the mainboard and network cards. If too many of them have changed, it starts no VMs: the disk could be a clone, and the original host could still be running the same VMs. The log then shows this command. Make sure that the original is powered off, run the command, and restart the server. VMs and disks are not changed:
 
   plasmavmc-server take-over 3f0c9a52-6c1e-4a38-9f5e-0d6b7a1c2e4f
   systemctl restart plasmavmc-server
@@ -279,21 +287,19 @@ command. Make sure that no such machine is on, run the command, and restart the 
 If the server was started with --dir, add it here, too.";
 
 const BRIDGE_LESSON: &str = "\
-Connections of this host stay open, and no VM is stopped. If the gateway or the majority of the cluster does not \
-answer, the old network comes back by itself within 4 seconds, even if this command or its terminal is gone. Change \
-one host at a time:
+Connections of this host stay open, and no VM is stopped. If the gateway or the majority of the cluster does not respond, the change is rolled back automatically within 4 seconds, even if this command is killed or its terminal is closed. Change one host at a time:
 
   sudo plasmavmc-server setup-bridge --dry-run
   sudo plasmavmc-server setup-bridge";
 
 const RECOVER_LESSON: &str = "\
-Its server must be stopped. Start it with the addresses it has always had, in server.toml or as flags before the word:
+Stop the server first. Use the same addresses as before, in server.toml or as flags before 'recover':
 
   plasmavmc-server recover --dir ~/vms
   plasmavmc-server --cluster-advertise 10.0.0.1:50052 recover --backup store.backup --dir ~/vms";
 
 const LESSON: &str = "\
-A first cluster, on one machine, without root:
+Create a single-host cluster, without root:
 
   plasmavmc-server --dir ~/vms --init
   plasmavmc vm create test-vm --vcpus 1 --memory 512M
@@ -304,19 +310,19 @@ Any gRPC client works as well, and needs no .proto file:
   grpcurl -plaintext -d '{\"name\":\"test-vm\",\"vcpus\":1,\"memory_mb\":512}' \\
       localhost:50051 plasmavmc.VmService/CreateVm
 
-A second host joins with an invitation, one line that a host of the cluster prints:
+Add a second host with an invitation from a host of the cluster:
 
   plasmavmc cluster token                       (on the first host)
   plasmavmc-server --join INVITATION            (on the second host)
 
-Two hosts need a third vote, or losing one stops both. Any small machine gives it, without QEMU:
+Two hosts need a third vote to survive a host failure. Any small computer can be a witness, without QEMU:
 
   plasmavmc-server --witness --join INVITATION
 
-A server that belongs to a cluster goes on with it: --init and --join are then ignored, so that the same
-command line can start it every time. Every flag can also be given as the variable shown with it. Those under a
-heading in brackets can stand in that section of the settings file, with _ for -. Flags count more than variables,
-and those more than the file:
+Once a server is part of a cluster, --init and --join are ignored, so the same command line works for every
+start. Every flag can also be set with the environment variable shown next to it. Flags under a heading in
+brackets can be set in that section of the configuration file, with _ instead of -. Flags override variables,
+and variables override the file:
 
   [server]
   cluster_listen = \"0.0.0.0:50052\"
@@ -333,4 +339,4 @@ and those more than the file:
   kind = \"dir\"                  # or \"shared\": the same directory on every host
   path = \"/var/lib/plasmavmc/pools/default\"
 
-Killing or restarting this program stops no VM: they run on, and are found again.";
+Killing or restarting the server does not stop VMs: they keep running, and the server reconnects to them.";

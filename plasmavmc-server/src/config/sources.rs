@@ -80,7 +80,7 @@ impl File<'_> {
                     let mut sections: Vec<&str> = declared.get_arguments().filter_map(Arg::get_help_heading).collect();
                     sections.dedup();
                     let problem = format!(
-                        "{heading} is no section; there are {} and [[pool]]",
+                        "unknown section {heading}; expected one of {} or [[pool]]",
                         sections.join(", ")
                     );
                     self.refuse(name.span(), &problem);
@@ -98,7 +98,10 @@ impl File<'_> {
                 let known: Vec<&str> = settings.iter().map(|arg| arg.get_id().as_str()).collect();
                 self.refuse(
                     key.span(),
-                    &format!("{heading} has no {name}; it has {}", known.join(", ")),
+                    &format!(
+                        "unknown setting {name} in {heading}; expected one of {}",
+                        known.join(", ")
+                    ),
                 );
                 continue;
             };
@@ -150,7 +153,7 @@ pub fn checked<T: Args>(values: &Values, problems: &mut Vec<String>) -> Result<T
         command = command.mut_arg(name, |arg| {
             let mut refusals: Vec<String> = texts.iter().filter_map(|text| refusal(&arg, text)).collect();
             if texts.len() != 1 && !matches!(arg.get_action(), ArgAction::Append) {
-                refusals.push("needs one value".to_owned());
+                refusals.push("expected a single value".to_owned());
             }
             if refusals.is_empty() {
                 // clap needs defaults for the lifetime of the program.
@@ -172,12 +175,12 @@ fn refusal(arg: &Arg, text: &OsStr) -> Option<String> {
         .arg(value.allow_hyphen_values(true));
     let error = alone.try_get_matches_from([text]).err()?;
     Some(match error.source() {
-        _ if text.is_empty() => "needs a value".to_owned(),
+        _ if text.is_empty() => "a value is required".to_owned(),
         Some(reason) => reason.to_string(),
         None => {
             let allowed = arg.get_possible_values();
             let allowed: Vec<&str> = allowed.iter().map(|value| value.get_name()).collect();
-            format!("{text:?} is none of {}", allowed.join(", "))
+            format!("invalid value {text:?}; expected one of {}", allowed.join(", "))
         }
     })
 }

@@ -113,7 +113,7 @@ fn a_witness_joins_and_never_founds() {
     assert!(is_witness("", &["--witness"]));
     let file = "[server]\nwitness = true\n";
     assert!(is_witness(file, &[]));
-    check(file, &["--init"], &["a witness cannot found a cluster"]);
+    check(file, &["--init"], &["a witness cannot create a cluster"]);
     let both = load(&["--init", "--witness"]).unwrap_err();
     assert!(both.to_string().contains("cannot be used with"), "{both}");
 }
@@ -179,11 +179,11 @@ fn files_are_named_below_directories_that_the_settings_name() {
 
 #[test]
 fn an_empty_path_is_no_directory() {
-    check("", &["--allow-files", ""], &["--allow-files: needs a value"]);
+    check("", &["--allow-files", ""], &["--allow-files: a value is required"]);
     check(
         "[files]\nallow = [\"\", \"/srv\"]\n",
         &[],
-        &["server.toml:2: allow: needs a value"],
+        &["server.toml:2: allow: a value is required"],
     );
     assert_eq!(
         Site::new("[server]\nname = \"\"\n").load(&[]).unwrap().server.name,
@@ -198,21 +198,27 @@ fn every_mistake_is_told_with_its_line() {
         &[],
         &[
             "server.toml:2: listen: ",
-            "server.toml:3: [server] has no lissten; it has dir, name, listen, cluster_listen",
+            "server.toml:3: unknown setting lissten in [server]; expected one of dir, name, \
+             listen, cluster_listen",
             "server.toml:6: reserve_memory_mb: ",
-            "server.toml:7: [vmss] is no section; there are [server], [vms], [files], [log] and [[pool]]",
+            "server.toml:7: unknown section [vmss]; expected one of [server], [vms], [files], \
+             [log] or [[pool]]",
             "server.toml:9: name: invalid pool name",
             "server.toml:8: a pool needs a name and a path",
         ],
     );
-    check("listen = ", &[], &["server.toml:1: ", "[listen] is no section"]);
-    check("pool = 3", &[], &["server.toml:1: [pool] is no section; there are"]);
+    check("listen = ", &[], &["server.toml:1: ", "unknown section [listen]"]);
+    check(
+        "pool = 3",
+        &[],
+        &["server.toml:1: unknown section [pool]; expected one of"],
+    );
     check(
         "[vms]\nvcpus_per_cpu = 0\naccel = [\"kvm\", \"tcg\"]",
         &[],
         &[
             "server.toml:2: vcpus_per_cpu: 0 is not in",
-            "server.toml:3: accel: needs one value",
+            "server.toml:3: accel: expected a single value",
         ],
     );
     check(
@@ -220,25 +226,29 @@ fn every_mistake_is_told_with_its_line() {
         &["--accel", "xen"],
         &[
             "--accel: ",
-            "server.toml:2: json: \"1\" is none of true, false",
-            "server.toml:6: kind: \"nfs\" is none of dir, shared",
+            "server.toml:2: json: invalid value \"1\"; expected one of true, false",
+            "server.toml:6: kind: invalid value \"nfs\"; expected one of dir, shared",
         ],
     );
 }
 
 #[test]
 fn what_does_not_go_together_is_refused() {
-    check("", &["--cluster-listen", "127.0.0.1:0"], &["port 0 would be another"]);
+    check("", &["--cluster-listen", "127.0.0.1:0"], &["port 0 is not allowed"]);
     check("", &["--listen", "nonsense"], &["has no port"]);
     check(
         "",
         &["--advertise", "0.0.0.0:1"],
-        &["--advertise: 0.0.0.0:1 means every"],
+        &["--advertise: 0.0.0.0:1 is a wildcard address"],
     );
     check("", &["--accel", "xen"], &["--accel: accel = \"xen\" is unknown"]);
     check("", &["--name", "Ä"], &["--name: invalid host name"]);
     check("", &["--log", "a=b=c"], &["--log: "]);
-    check("", &["--run-as", "no-such-user"], &["--run-as: there is no user"]);
+    check(
+        "",
+        &["--run-as", "no-such-user"],
+        &["--run-as: user \"no-such-user\" not found"],
+    );
 }
 
 #[test]
@@ -252,7 +262,7 @@ fn joining_needs_a_whole_invitation() {
     let whole = invitation();
     let cut = whole.split_once('@').unwrap().0;
     for wrong in ["10.0.0.1:50051", cut] {
-        check("", &["--join", wrong], &["--join: this is not the whole text"]);
+        check("", &["--join", wrong], &["--join: the invitation is incomplete"]);
     }
     let config = Site::new("").load(&["--join", &whole]).unwrap();
     assert_eq!(config.beginning, Beginning::Join(whole.parse().unwrap()));

@@ -111,6 +111,6 @@ async fn delete(kv: &dyn Kv, old: Old) {
         write.expect(key.clone(), revision).delete(key)
     });
     if let Err(error) = commit(kv, write).await {
-        tracing::debug!(%error, "what was kept long enough is deleted later");
+        tracing::debug!(%error, "failed to delete expired records, retrying later");
     }
 }

@@ -122,13 +122,13 @@ impl Lead {
             let mut leadership = self.leadership.clone();
             tokio::select! {
                 () = self.lead() => {}
-                _ = leadership.wait_for(|leads| !leads) => tracing::info!("another server leads now"),
+                _ = leadership.wait_for(|leads| !leads) => tracing::info!("this server is no longer the leader"),
             }
         }
     }
 
     async fn lead(&self) {
-        tracing::info!("this server leads: it runs the controller");
+        tracing::info!("this server is now the leader, starting the controller");
         let leads_since = Instant::now();
         let mut revision = self.cache.revision();
         let mut timer = interval(LOOK_EVERY);
@@ -145,7 +145,7 @@ impl Lead {
             // The view must show everything that was committed before this term, and everything that this controller
             // committed.
             if let Err(problem) = self.catch_up(seen).await {
-                tracing::warn!(problem, "the controller waits for the store");
+                tracing::warn!(problem, "the controller is waiting for the store");
                 tokio::time::sleep(PAUSE).await;
                 continue;
             }
@@ -202,7 +202,7 @@ impl Lead {
                     self.kv.get(row(&Key::CONFIG), Consistency::Linearizable),
                 )
                 .await;
-                let answer = asked.map_err(|_| "it does not answer".to_owned())?;
+                let answer = asked.map_err(|_| "the store did not respond".to_owned())?;
                 answer.map_err(|error| error.to_string())?.revision
             }
             revision => revision,

@@ -45,7 +45,7 @@ pub async fn step(kv: &dyn Kv, planned: Vec<ControlAction>) -> StepReport {
             Err(WriteError::Raced) => report.raced += 1,
             Err(error) => {
                 report.failed += 1;
-                tracing::warn!(%error, kind = action.kind.word(), vm = ?action.vm, "an action was not carried out");
+                tracing::warn!(%error, kind = action.kind.word(), vm = ?action.vm, "failed to execute an action");
             }
         }
     }

@@ -17,13 +17,16 @@ use plasmavmc_types::{Copies, Decision, HostId, HostRecord, Session, SessionStat
 /// Why the stored data cannot be carried over.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum ChangesError {
-    #[error("what is stored under {key} cannot be read by this version: {problem}")]
+    #[error("this version cannot read the stored value {key}: {problem}")]
     Unreadable { key: Key, problem: String },
-    #[error("the cluster was never founded: its settings are missing")]
+    #[error("the cluster was never initialized: its configuration is missing")]
     NoSettings,
-    #[error("the backup knows another host {0}: give this one a name of its own, with --name before 'recover'")]
+    #[error(
+        "the backup contains another host named {0}: specify a different name for this host with \
+         --name before 'recover'"
+    )]
     NameTaken(String),
-    #[error("there are no incarnations left")]
+    #[error("incarnation numbers are exhausted")]
     NoneLeft,
 }
 
@@ -96,7 +99,8 @@ fn may_have_moved(vm: &VmView) -> bool {
 }
 
 fn decision(own: HostId, recovery: Recovery, now_ms: u64) -> Decision {
-    let text = "the cluster was recovered from what this one host knew: others wait until they are said to be off";
+    let text = "the cluster was recovered from this host's data: VMs on other hosts wait until those \
+         hosts are declared dead";
     Decision {
         at_ms: now_ms,
         kind: "recover".to_owned(),

@@ -39,8 +39,8 @@ pub enum RecoverError {
     #[error(transparent)]
     Changes(#[from] ChangesError),
     #[error(
-        "refused: {answering} of the {voters} voters answer ({who}), and with this one they are a majority: start this \
-         server instead, and nothing is lost"
+        "recovery refused: {answering} of the {voters} voters responded ({who}) and form a \
+         majority with this member: start this server instead, and no data is lost"
     )]
     Majority {
         answering: usize,
@@ -48,13 +48,16 @@ pub enum RecoverError {
         who: String,
     },
     #[error(
-        "nothing was changed. If the others are off and will never come back, say so:\n  {0} \
-         --i-accept-that-what-only-the-lost-members-knew-is-lost"
+        "nothing was changed. If the other members are permanently powered off, confirm with:\n  \
+         {0} --i-accept-that-what-only-the-lost-members-knew-is-lost"
     )]
     NotAccepted(String),
-    #[error("the address it listens on is none that can be advertised; say with --advertise where clients reach it")]
+    #[error("the listen address cannot be advertised: specify the address for clients with --advertise")]
     Advertise(#[from] Invalid),
-    #[error("{0} belongs to no cluster: name the directory of a member that is left, or a --backup")]
+    #[error(
+        "{0} contains no cluster data: specify the data directory of a surviving member, or \
+         --backup"
+    )]
     NoMember(PathBuf),
 }
 
@@ -83,8 +86,8 @@ pub async fn recover(config: &Config, flags: &RecoverFlags) -> Result<(), Recove
     say_plan(&survivor, &members, &answering, &known, &identity);
     if is_blind {
         println!(
-            "No other member can answer, because this host does not have the keys of the old cluster. If another one \
-             still has them, copy its directory to {} first.",
+            "Cannot contact the other members, because this host does not have the keys of the \
+             old cluster. If another host still has them, copy its directory to {} first.",
             config.directories.tls.display()
         );
     }
@@ -147,15 +150,15 @@ fn say_plan(
     identity: &HostIdentity,
 ) {
     println!(
-        "cluster {}, as known here up to revision {}",
+        "cluster {}, local data up to revision {}",
         survivor.cluster_id(),
         survivor.revision()
     );
     for member in members {
         let state = match member {
-            member if member.is_own => "this one, which goes on",
-            member if answering.contains(member) => "ANSWERS",
-            _ => "does not answer",
+            member if member.is_own => "this member, will be kept",
+            member if answering.contains(member) => "REACHABLE",
+            _ => "unreachable",
         };
         println!("  member {} {} at {}: {state}", member.id, member.name, member.address);
     }
@@ -166,26 +169,27 @@ fn say_plan(
     for record in known.host_records() {
         let (name, vms) = (record.name(), at(record.id()));
         match record.id() == identity.host_id {
-            true => println!("  host {name}: this one, {vms} VMs; those that are leased start anew"),
-            false => println!("  host {name}: {vms} VMs, which wait until you take it out as dead"),
+            true => println!("  host {name}: this host, {vms} VMs; HA VMs will restart"),
+            false => println!("  host {name}: {vms} VMs, which wait until you remove the host as dead"),
         }
     }
     println!(
-        "It becomes a new cluster of one. Changes that were acknowledged and have not come here are lost. VMs on hosts \
-         that do not answer may still run: see that those are off. Their members can never come back as they are."
+        "Recovery creates a new single-member cluster. Acknowledged changes that were not \
+         replicated to this member are lost. VMs on unreachable hosts might still be running: \
+         make sure that those hosts are powered off. They cannot rejoin with their existing data."
     );
 }
 
 fn say_done(identity: &HostIdentity, cluster: &str, lost: &[&str]) {
     println!(
-        "recovered: {} is cluster {cluster}; the old store was set aside in its directory",
+        "recovered: {} now forms cluster {cluster}; the old store was kept in the data directory",
         identity.name
     );
-    println!("now start this server as ever; then, for each host that is off:");
+    println!("now start this server as usual; then, for each host that is powered off:");
     for host in lost {
         println!("  plasmavmc cluster remove {host} --dead");
     }
-    println!("and let hosts join with an empty directory: plasmavmc cluster token");
+    println!("then join hosts with an empty data directory: plasmavmc cluster token");
 }
 
 fn command_line(config: &Config, flags: &RecoverFlags) -> String {

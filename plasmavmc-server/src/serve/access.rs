@@ -235,7 +235,7 @@ pub async fn admit(
     remote: Option<Remote>,
     headers: &HeaderMap,
 ) -> Result<Option<Identity>, ApiError> {
-    let remote = remote.ok_or_else(|| ApiError::Internal("a call has no connection".to_owned()))?;
+    let remote = remote.ok_or_else(|| ApiError::Internal("the request has no connection information".to_owned()))?;
     if !remote.is_encrypted && !is_local(&remote) {
         // Outside of a cluster there is no certificate, so nothing can be encrypted.
         return Err(member_of(membership).err().unwrap_or(ApiError::NotEncrypted));

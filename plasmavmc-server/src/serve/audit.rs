@@ -216,6 +216,6 @@ async fn store(membership: &MembershipWatch, records: Vec<AuditRecord>) {
         write.create(Entry::Audit(id, record))
     });
     if let Err(error) = commit(&*place.backend.kv, write).await {
-        tracing::warn!(%error, count, "the latest calls are in this journal only, not in the events");
+        tracing::warn!(%error, count, "failed to store audit events; the latest requests are only recorded in this log");
     }
 }

@@ -210,7 +210,7 @@ pub async fn metrics(
         Err(error) => Some(error),
     };
     if let Some(error) = refused {
-        tracing::info!(%error, "the metrics are refused");
+        tracing::info!(%error, "metrics request denied");
         let call = calls.audit.call(&who, ip, "/metrics", false, Field::Nowhere);
         let status = Status::from(error);
         call.ended(audit::outcome_of(&status));

@@ -11,13 +11,16 @@ use crate::config::Config;
 
 #[derive(Debug, thiserror::Error)]
 pub enum GroundError {
-    #[error("cannot make or open {path}")]
+    #[error("cannot create or open {path}")]
     Io {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
-    #[error("{path} is in use by another server: stop it, or give this one a directory of its own with --dir")]
+    #[error(
+        "{path} is in use by another server: stop that server, or specify a different directory \
+         with --dir"
+    )]
     InUse { path: PathBuf },
 }
 

@@ -44,15 +44,11 @@ struct Guests {
 impl Guests {
     fn register(&self, registry: &mut Registry) {
         let ratios = [
-            ("guest_cpu_ratio", "Use of a guest's processors, from 0 to 1", &self.cpu),
-            (
-                "guest_memory_ratio",
-                "Use of a guest's memory, from 0 to 1",
-                &self.memory,
-            ),
+            ("guest_cpu_ratio", "Guest CPU usage, from 0 to 1", &self.cpu),
+            ("guest_memory_ratio", "Guest memory usage, from 0 to 1", &self.memory),
             (
                 "guest_disk_ratio",
-                "Use of a guest's fullest file system, from 0 to 1",
+                "Usage of the guest's fullest file system, from 0 to 1",
                 &self.disk,
             ),
         ];
@@ -60,31 +56,23 @@ impl Guests {
         let shown = [
             (
                 "vm_cpu_ratio",
-                "Use of a VM's processors, by its agent or else by its host",
+                "VM CPU usage, reported by the guest agent or else by the host",
                 cpu,
             ),
             (
                 "vm_memory_ratio",
-                "Use of a VM's memory, by its agent or else by its host",
+                "VM memory usage, reported by the guest agent or else by the host",
                 memory,
             ),
-            (
-                "vm_read_bytes_per_second",
-                "What a VM reads from the disks of its host",
-                read,
-            ),
-            (
-                "vm_written_bytes_per_second",
-                "What a VM writes to the disks of its host",
-                written,
-            ),
+            ("vm_read_bytes_per_second", "VM reads from host disks", read),
+            ("vm_written_bytes_per_second", "VM writes to host disks", written),
         ];
         for (name, help, family) in ratios.into_iter().chain(shown) {
             registry.register(name, help, Family::clone(family));
         }
-        let help = "Bytes that a guest's network cards have received";
+        let help = "Bytes received by the guest's network cards";
         registry.register("guest_received_bytes", help, Family::clone(&self.received));
-        let help = "Bytes that a guest's network cards have sent";
+        let help = "Bytes sent by the guest's network cards";
         registry.register("guest_sent_bytes", help, Family::clone(&self.sent));
     }
 

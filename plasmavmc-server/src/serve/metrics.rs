@@ -50,17 +50,13 @@ impl Default for Metrics {
         let seconds = Family::new_with_constructor(seconds as fn() -> Histogram);
         let (calls, vms, hosts, operations) = Default::default();
         let revision = Gauge::default();
-        registry.register("api_calls", "Calls answered, by their status", Family::clone(&calls));
-        let help = "Time from a call to its answer, or to the beginning of its stream";
+        registry.register("api_calls", "Requests handled, by status", Family::clone(&calls));
+        let help = "Time from a request to its response, or to the start of its stream";
         registry.register("api_seconds", help, Family::clone(&seconds));
-        registry.register("vms", "VMs by the state clients see", Family::clone(&vms));
+        registry.register("vms", "VMs by state", Family::clone(&vms));
         registry.register("hosts", "Hosts by state", Family::clone(&hosts));
-        registry.register(
-            "operations",
-            "Operations that are kept, by state",
-            Family::clone(&operations),
-        );
-        let help = "Revision of the store that this server's answers show";
+        registry.register("operations", "Stored operations by state", Family::clone(&operations));
+        let help = "Store revision that this server's responses reflect";
         registry.register("cache_revision", help, revision.clone());
         Self {
             registry: std::sync::Arc::new(registry),

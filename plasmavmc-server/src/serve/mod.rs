@@ -64,22 +64,26 @@ pub enum ServeError {
     #[error("this host cannot run VMs")]
     Qemu(#[source] Refused),
     #[error(
-        "there is no guard at {0}: it is installed beside this program; say with --guard where it is if it is elsewhere"
+        "guard not found at {0}: install it next to plasmavmc-server, or specify its path with \
+         --guard"
     )]
     NoGuard(PathBuf),
     #[error(transparent)]
     Bind(#[from] BindError),
-    #[error("cannot listen on the Unix socket for local clients; 'ss -lxp | grep @plasmavmc/' shows who has it")]
+    #[error(
+        "cannot listen on the Unix socket for local clients; 'ss -lxp | grep @plasmavmc/' shows \
+         which process is using it"
+    )]
     LocalSocket(#[source] std::io::Error),
-    #[error("threads cannot be started")]
+    #[error("failed to start threads")]
     Threads(#[source] std::io::Error),
-    #[error("the reflection service cannot be built")]
+    #[error("failed to build the reflection service")]
     Reflection(#[from] tonic_reflection::server::Error),
     #[error(transparent)]
     Member(#[from] MemberError),
     #[error("{0}")]
     Beginning(ApiError),
-    #[error("this server's member of the store cannot go on; the messages before this one say why")]
+    #[error("this server's store member has stopped; see the previous log messages for the cause")]
     StoreEnded,
 }
 
@@ -144,7 +148,7 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeErr
         enrolment.stop().await;
     };
     if tokio::time::timeout(STOP_WITHIN, ending).await.is_err() {
-        tracing::warn!("stopped without waiting any longer; nothing acknowledged is lost, and VMs run on");
+        tracing::warn!("graceful shutdown timed out; no acknowledged writes are lost, and VMs keep running");
     }
     control.shutdown_background();
     raft.shutdown_background();
@@ -175,8 +179,8 @@ async fn live(enrolment: &Arc<Enrolment>, beginning: Beginning) -> Result<(), Se
     } else {
         match beginning {
             Beginning::Wait => tracing::info!(
-                "this server belongs to no cluster yet: 'plasmavmc cluster init' founds one, 'plasmavmc cluster join' \
-                 joins one"
+                "this server is not part of a cluster yet: create one with 'plasmavmc cluster \
+                 init', or join one with 'plasmavmc cluster join'"
             ),
             Beginning::Init => drop(enrolment.found().await.map_err(ServeError::Beginning)?),
             Beginning::Join(invitation) => drop(enrolment.join(invitation).await.map_err(ServeError::Beginning)?),

@@ -28,7 +28,7 @@ pub async fn serve(State(membership): State<MembershipWatch>, request: Request, 
         // A page of an earlier version may ask for its files.
         let is_file = is_read && path != "/metrics" && path.rfind('/') == Some(0);
         return match is_file {
-            true => (StatusCode::NOT_FOUND, "there is no such page\n").into_response(),
+            true => (StatusCode::NOT_FOUND, "page not found\n").into_response(),
             false => next.run(request).await,
         };
     };

@@ -217,7 +217,7 @@ impl Kv for MemberKv {
 
     async fn txn(&self, _: Txn) -> Result<TxnAnswer, KvError> {
         // No served method leads here. This refuses the write if one ever does.
-        let reason = "the store is only read on this port".to_owned();
+        let reason = "the store is read-only on this port".to_owned();
         Err(KvError::Malformed { reason })
     }
 

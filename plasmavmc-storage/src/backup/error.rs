@@ -5,23 +5,23 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum BackupError {
     #[error(
-        "{0:?} is no address of a repository: use /DIRECTORY, rest:https://HOST/PATH, sftp:USER@HOST:PATH or \
-         s3:https://HOST/BUCKET"
+        "invalid repository address {0:?}: expected /DIRECTORY, rest:https://HOST/PATH, \
+         sftp:USER@HOST:PATH or s3:https://HOST/BUCKET"
     )]
     Address(String),
-    #[error("there is no repository at {0}. If it is a directory, it has to be mounted there on every host")]
+    #[error("no repository found at {0}. A directory must be mounted at the same path on every host")]
     NoRepository(String),
-    #[error("the key does not open the repository")]
+    #[error("wrong key for the repository")]
     WrongKey,
-    #[error("the repository has no backup {0}")]
+    #[error("backup {0} not found in the repository")]
     NoBackup(String),
-    #[error("the target has not answered for {0} s")]
+    #[error("the backup target has not responded for {0} s")]
     Hangs(u64),
-    #[error("the target fails: {0}")]
+    #[error("backup target error: {0}")]
     Target(String),
     #[error("the repository is damaged or cannot be read: {0}")]
     Damaged(String),
-    #[error("the process that works on the repository has failed: {0}")]
+    #[error("the backup worker failed: {0}")]
     Worker(String),
 }
 

@@ -90,7 +90,7 @@ impl Frame {
     /// The frame in a line, and room for its data.
     pub(super) fn of_line(line: &str) -> io::Result<(Self, Vec<u8>)> {
         if line.is_empty() {
-            return Err(io::Error::other("it has ended"));
+            return Err(io::Error::other("the process exited"));
         }
         let (frame, length): (Self, usize) = serde_json::from_str(line)?;
         match length <= MAX_DATA_BYTES {
@@ -116,6 +116,6 @@ impl Frame {
     }
 
     pub fn unexpected(&self) -> BackupError {
-        BackupError::Worker(format!("{self:?} was not expected"))
+        BackupError::Worker(format!("unexpected message {self:?}"))
     }
 }

@@ -138,7 +138,7 @@ impl Worker {
 }
 
 fn silent() -> BackupError {
-    BackupError::Worker(format!("it has said nothing for {} s", SILENT.as_secs()))
+    BackupError::Worker(format!("no response for {} s", SILENT.as_secs()))
 }
 
 async fn receive(output: &mut BufReader<ChildStdout>) -> Result<(Frame, Vec<u8>), BackupError> {

@@ -34,9 +34,9 @@ pub struct Offer {
 
 #[derive(Debug, thiserror::Error)]
 pub enum CatalogueError {
-    #[error("the list of images {} cannot be read", path.display())]
+    #[error("cannot read the image catalogue {}", path.display())]
     Read { path: PathBuf, source: io::Error },
-    #[error("the list of images {} has a mistake", path.display())]
+    #[error("invalid image catalogue {}", path.display())]
     Mistake { path: PathBuf, source: toml::de::Error },
 }
 

@@ -9,15 +9,15 @@ use super::Checksum;
 
 #[derive(Debug, thiserror::Error)]
 pub enum FetchError {
-    #[error("{url:?} is no address of a file to download: it has to begin with https:// or http://")]
+    #[error("invalid download URL {url:?}: must start with https:// or http://")]
     Address { url: String },
-    #[error("{url} does not exist any more: the publisher may have moved the file. Give its new address by hand")]
+    #[error("{url} not found: the publisher might have moved the file. Specify the new URL manually")]
     NotFound { url: String },
-    #[error("{url} cannot be downloaded, because its server answered with status {status}: try again later")]
+    #[error("failed to download {url} (HTTP status {status}): try again later")]
     Status { url: String, status: u16 },
     #[error(
-        "{url} cannot be reached. Does this host have a way out to the internet? If there is a proxy, set https_proxy \
-         for the server"
+        "{url} is unreachable. Check that this host has internet access. To use a proxy, set \
+         https_proxy for the server"
     )]
     Unreachable { url: String, source: ureq::Error },
     #[error(
@@ -25,34 +25,33 @@ pub enum FetchError {
          to date?"
     )]
     Certificate { url: String, source: ureq::Error },
-    #[error(
-        "{url} leads to {to}, which is not encrypted: find the file on another server, and give its address by hand"
-    )]
+    #[error("{url} redirects to {to}, which is not encrypted: specify the URL of another mirror")]
     Unencrypted { url: String, to: String },
-    #[error("{url} leads in circles: give the address of the file by hand")]
+    #[error("too many redirects for {url}: specify the direct URL of the file")]
     Redirects { url: String },
-    #[error(
-        "the server of {url} gives no proper answer: find the file on another server, and give its address by hand"
-    )]
+    #[error("invalid response from {url}: specify the URL of another mirror")]
     Answer { url: String, source: ureq::Error },
-    #[error("the download of {url} broke off: try again")]
+    #[error("the download of {url} was interrupted: try again")]
     Broken { url: String, source: ureq::Error },
-    #[error("{url} has {} MiB, and there is room for {} MiB: free some space first", bytes >> 20, max_bytes >> 20)]
+    #[error("{url} requires {} MiB, but only {} MiB are available: free some space first", bytes >> 20, max_bytes >> 20)]
     TooBig { url: String, bytes: u64, max_bytes: u64 },
-    #[error("{list} has no checksum of {file}: the publisher may have renamed the file. Give its address by hand")]
+    #[error(
+        "{list} has no checksum for {file}: the publisher might have renamed the file. Specify \
+         its URL manually"
+    )]
     NotListed { list: String, file: String },
     #[error(
-        "{url} is not the file that its publisher describes, and was removed: its checksum is {found}, published is \
-         {expected}. If it was replaced just now, it works in an hour"
+        "checksum mismatch for {url}: got {found}, expected {expected}. The download was deleted. \
+         If the publisher has just replaced the file, try again in an hour"
     )]
     WrongChecksum {
         url: String,
         expected: Checksum,
         found: Checksum,
     },
-    #[error("the download was stopped")]
+    #[error("the download was cancelled")]
     Stopped,
-    #[error("{} cannot be written", path.display())]
+    #[error("cannot write {}", path.display())]
     File { path: PathBuf, source: io::Error },
 }
 

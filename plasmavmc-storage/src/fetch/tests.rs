@@ -192,12 +192,12 @@ fn what_a_publisher_does_wrong_is_told_in_words_that_help() {
         _ => respond(stream, "404 Not Found", "", 0, b""),
     }));
     for (path, words) in [
-        ("liar", "its checksum is"),
-        ("circle", "leads in circles"),
-        ("away", "gives no proper answer"),
-        ("flood", "has 1048576 MiB, and there is room for 1 MiB"),
+        ("liar", "checksum mismatch"),
+        ("circle", "too many redirects"),
+        ("away", "invalid response"),
+        ("flood", "requires 1048576 MiB, but only 1 MiB"),
         ("busy", "status 503: try again later"),
-        ("moved", "Give its new address by hand"),
+        ("moved", "Specify the new URL manually"),
     ] {
         let download = Download::after(b"");
         let error = download.fetch(&publisher.url(path)).unwrap_err();
@@ -223,7 +223,7 @@ fn only_addresses_of_the_web_are_opened() {
     // Nothing listens on this port.
     let closed = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let error = download.fetch(&format!("http://{closed}/image")).unwrap_err();
-    assert!(error.to_string().contains("way out to the internet"), "{error}");
+    assert!(error.to_string().contains("internet access"), "{error}");
 }
 
 #[test]
@@ -235,7 +235,7 @@ fn an_encrypted_address_may_not_lead_to_an_unencrypted_one() {
     assert!(
         error
             .to_string()
-            .contains("leads to http://mirror/image, which is not encrypted"),
+            .contains("redirects to http://mirror/image, which is not encrypted"),
         "{error}"
     );
 }
@@ -281,7 +281,7 @@ fn the_checksum_of_a_file_is_found_in_the_list_beside_it() {
     assert_eq!(found.to_string(), "aa".repeat(32));
     let missing = published_checksum(&list, "https://host/path/moved.qcow2").unwrap_err();
     assert!(
-        missing.to_string().contains("has no checksum of moved.qcow2"),
+        missing.to_string().contains("has no checksum for moved.qcow2"),
         "{missing}"
     );
 }

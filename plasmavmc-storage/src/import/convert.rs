@@ -78,7 +78,7 @@ impl Conversion {
         let is_too_large = complaint.contains("File too large");
         if is_too_large && self.most_bytes() <= self.room_bytes {
             return refused(format!(
-                "unpacks to more than {MAX_GROWTH} times its size: it was made to fill disks"
+                "unpacks to more than {MAX_GROWTH} times its size: possible decompression bomb"
             ));
         }
         if is_too_large || complaint.contains("No space left") {

@@ -42,7 +42,7 @@ pub async fn flatten(
 }
 
 fn begin(pool: &Path) -> Result<Partial, ImportError> {
-    let begun = Partial::begin(pool).map_err(|source| ImportError::io("make an image in", pool, source))?;
+    let begun = Partial::begin(pool).map_err(|source| ImportError::io("create an image in", pool, source))?;
     begun.ok_or_else(|| ImportError::Busy { pool: pool.to_owned() })
 }
 

@@ -122,19 +122,19 @@ impl Converted {
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
     /// Something is wrong with the file.
-    #[error("the image is refused: it {problem}")]
+    #[error("the image {problem}")]
     Refused { problem: String },
-    #[error("{} has no room for the image: remove what is not needed, or use another pool", pool.display())]
+    #[error("not enough space for the image in {}: free some space, or use another pool", pool.display())]
     NoRoom { pool: PathBuf },
-    #[error("{MAX_AT_ONCE} images are being imported into {} already: wait until one of them is done", pool.display())]
+    #[error("{MAX_AT_ONCE} imports into {} are already in progress: wait for one to finish", pool.display())]
     Busy { pool: PathBuf },
-    #[error("the import was stopped")]
+    #[error("the import was cancelled")]
     Stopped,
-    #[error("the import took more than {} minutes: is the disk of {} slow?", waited.as_secs() / 60, pool.display())]
+    #[error("the import timed out after {} minutes: is the storage of {} slow?", waited.as_secs() / 60, pool.display())]
     TooSlow { pool: PathBuf, waited: Duration },
     #[error("qemu-img could not convert the image: {complaint}")]
     Failed { complaint: String },
-    #[error("qemu-img cannot be run: it needs the programs choom, prlimit and setpriv (package util-linux)")]
+    #[error("cannot run qemu-img: choom, prlimit and setpriv are required (package util-linux)")]
     Program { source: io::Error },
     #[error("cannot {what} {}", path.display())]
     Io {
@@ -214,7 +214,7 @@ async fn in_time(
 fn begin(path: &Path, format: SourceFormat, pool: PathBuf, keep_free_bytes: u64) -> Result<Conversion, ImportError> {
     let source = Untrusted::open(path)?;
     source.check(format)?;
-    let in_pool = |source| ImportError::io("make an image in", &pool, source);
+    let in_pool = |source| ImportError::io("create an image in", &pool, source);
     let Some(partial) = Partial::begin(&pool).map_err(in_pool)? else {
         return Err(ImportError::Busy { pool });
     };

@@ -101,7 +101,7 @@ impl Partial {
         let user = self.image.metadata()?.uid();
         if user == 0 {
             return Err(io::Error::other(
-                "its file system cannot give a file to another user than root",
+                "the file system does not support file owners other than root",
             ));
         }
         fchown(source, Some(user), Some(user))?;

@@ -46,9 +46,10 @@ pub enum ReplicaError {
         path: PathBuf,
         source: io::Error,
     },
-    #[error("the storage program for {} did not start: {complaint}", path.display())]
+    #[error("the storage daemon for {} failed to start: {complaint}", path.display())]
     NotStarted { path: PathBuf, complaint: String },
-    #[error("process {pid} still has {} open, {} s after it was killed: its storage may hang", path.display(), waited.as_secs())]
+    #[error("process {pid} still has {} open, {} s after it was killed: the storage might be \
+         unresponsive", path.display(), waited.as_secs())]
     NotDying { path: PathBuf, pid: i32, waited: Duration },
 }
 
@@ -88,7 +89,7 @@ pub async fn put_aside(path: &Path) -> Result<PathBuf, ReplicaError> {
     let file = path.to_owned();
     let moved = spawn_blocking(move || rename_aside(&file));
     let moved = moved.await.unwrap_or_else(|stopped| Err(stopped.into()));
-    moved.map_err(ReplicaError::io("put aside", path))
+    moved.map_err(ReplicaError::io("move aside", path))
 }
 
 fn rename_aside(path: &Path) -> io::Result<PathBuf> {
@@ -101,7 +102,9 @@ fn rename_aside(path: &Path) -> io::Result<PathBuf> {
             return layers::rename_volume(path, &aside, rename).map(|()| aside);
         }
     }
-    Err(io::Error::other(format!("{MAX_ASIDE} files were put aside already")))
+    Err(io::Error::other(format!(
+        "{MAX_ASIDE} files have already been moved aside"
+    )))
 }
 
 #[cfg(test)]

@@ -145,7 +145,7 @@ impl StorageDaemon {
             greeted = greeted => match greeted {
                 Ok(Ok(())) => return Ok(address),
                 Ok(Err(error)) => error.to_string(),
-                Err(_) => format!("it does not answer within {} s", START.as_secs()),
+                Err(_) => format!("no response within {} s", START.as_secs()),
             },
             status = child.wait() => status.map_or_else(|error| error.to_string(), |status| status.to_string()),
         };
@@ -155,7 +155,7 @@ impl StorageDaemon {
     /// Opens a disk for this process alone. `is_written`: through [`Served::content`].
     pub async fn serve(&self, disk: &Disk, placed: &Placed, is_written: bool) -> Result<Served, ReplicaError> {
         let (path, _) = placed.resolve(&format!("disks[{}]", disk.name), &disk.location)?;
-        let unreachable = |source| ReplicaError::io("reach the storage program for", path)(source);
+        let unreachable = |source| ReplicaError::io("connect to the storage daemon for", path)(source);
         // Nobody else can enter it.
         let directory = tempfile::tempdir().map_err(unreachable)?;
         let sockets = Sockets {
@@ -230,7 +230,7 @@ impl StorageDaemon {
         command
             .launch()
             .await
-            .map_err(ReplicaError::io("start the storage program for", path))
+            .map_err(ReplicaError::io("start the storage daemon for", path))
     }
 }
 
@@ -283,10 +283,10 @@ async fn failed(child: &mut Child, path: &Path, problem: String) -> ReplicaError
 
 /// Ends every program that has this file open as a replica, whichever server has started it.
 pub async fn close(path: &Path) -> Result<(), ReplicaError> {
-    let found = processes().map_err(ReplicaError::io("look for programs that have open", path))?;
+    let found = processes().map_err(ReplicaError::io("list the processes using", path))?;
     for (opened, lifeline) in found.into_iter().filter(|(opened, _)| opened.path == path) {
         let pid = opened.pid;
-        let failed = |source| ReplicaError::io("end the program that has open", path)(source);
+        let failed = |source| ReplicaError::io("stop the process using", path)(source);
         // It writes what it has cached first, so that not even writes without a flush are lost.
         lifeline.terminate().map_err(failed)?;
         lifeline.resume().map_err(failed)?;

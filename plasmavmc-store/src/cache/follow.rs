@@ -35,7 +35,7 @@ const LISTENING_PAUSE: Duration = Duration::from_millis(250);
 enum Lost {
     #[error("{0}")]
     Refused(#[from] KvError),
-    #[error("the store did not answer within {} s", ANSWER_WITHIN.as_secs())]
+    #[error("the store did not respond within {} s", ANSWER_WITHIN.as_secs())]
     Silent,
     #[error("the store ended the watch")]
     Ended,
@@ -62,7 +62,7 @@ impl Follower {
             };
             self.set_following(false);
             // A request to list again is no failure, and a store that is unavailable need not be reported every second.
-            tracing::debug!(reason = %lost, pause_ms = pause.as_millis(), "the store is listed again");
+            tracing::debug!(reason = %lost, pause_ms = pause.as_millis(), "reloading the cache from the store");
             stop.run_until_cancelled(tokio::time::sleep(pause)).await;
             pause = (pause * 2).min(LONGEST_PAUSE);
         }
@@ -82,7 +82,7 @@ impl Follower {
         // Neither wait can fail, since `self` holds the senders.
         if listed && revision.wait_for(|shown| *shown >= since).await.is_ok() {
             self.shared.replica.write().flow.note_listening(Instant::now(), since);
-            tracing::info!(since, "this server hears of every commit from now on");
+            tracing::info!(since, "the cache is now receiving all commits");
         }
     }
 

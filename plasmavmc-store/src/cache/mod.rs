@@ -74,7 +74,8 @@ impl Change {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ChangesError {
     #[error(
-        "{missed} batches of changes were missed, because this reader was too slow: read anew and go on from there"
+        "the reader was too slow and missed {missed} batches of changes: reload and resume from \
+         there"
     )]
     Lagged { missed: u64 },
     #[error("the cache has stopped")]
@@ -102,7 +103,7 @@ impl Changes {
 pub enum CacheError {
     #[error("revision {wanted} was not reached within {waited_ms} ms; this server is at {at}")]
     Late { wanted: u64, at: u64, waited_ms: u64 },
-    #[error("the first listing of the store was not done within {waited_ms} ms")]
+    #[error("the initial load of the store timed out after {waited_ms} ms")]
     Empty { waited_ms: u64 },
     #[error("the cache has stopped")]
     Stopped,

@@ -174,7 +174,7 @@ impl Replica {
         let earlier = self.unreadable.insert(key.clone(), unreadable);
         // Heartbeats arrive every second, so the same problem is logged only once.
         if earlier.is_none_or(|earlier| earlier.problem != problem) {
-            tracing::warn!(%key, revision, problem, "a stored value cannot be read and is left out");
+            tracing::warn!(%key, revision, problem, "skipping an unreadable stored value");
         }
     }
 

@@ -20,9 +20,9 @@ const KEY_KINDS: [&str; 5] = [
 fn refuse_ssh_key(text: &str) -> Option<String> {
     let begin: String = text.chars().take(20).collect();
     if text.contains(char::is_control) {
-        Some("has more than one line: a public key has one".to_owned())
+        Some("has more than one line: a public key must be a single line".to_owned())
     } else if text.starts_with("-----BEGIN") {
-        Some("is a private key, which must stay with you: give the public one, whose file ends in .pub".to_owned())
+        Some("is a private key: specify the public key (the .pub file) instead".to_owned())
     } else if !KEY_KINDS.iter().any(|kind| text.starts_with(kind)) || !text.contains(' ') {
         Some(format!(
             "begins with {begin:?}, but a public key begins with ssh-ed25519, ssh-rsa or ecdsa-sha2-"
@@ -36,7 +36,8 @@ fn refuse_ssh_key(text: &str) -> Option<String> {
 
 fn refuse_password_hash(text: &str) -> Option<String> {
     let is_hash = text.starts_with('$') && text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b':');
-    let problem = "is not a hash as `openssl passwd -6` or `mkpasswd` prints it, which begins with a dollar sign";
+    let problem = "is not a password hash: expected the output of `openssl passwd -6` or `mkpasswd`, which \
+         begins with a dollar sign";
     (!is_hash || text.len() > 512).then(|| problem.to_owned())
 }
 
@@ -120,7 +121,10 @@ impl CloudInit {
         checks.require_at_most("cloud_init.ssh_keys", self.ssh_keys.len(), Self::MAX_KEYS);
         let bytes = self.user_data.len();
         checks.require(bytes <= MAX_USER_DATA_BYTES, "cloud_init.user_data", || {
-            format!("has {bytes} bytes, at most {MAX_USER_DATA_BYTES} are allowed: let it download the rest")
+            format!(
+                "has {bytes} bytes, at most {MAX_USER_DATA_BYTES} are allowed: download larger \
+                 content from within the guest"
+            )
         });
         let is_known = self.user_data.is_empty() || self.user_data.starts_with('#');
         checks.require(is_known, "cloud_init.user_data", || {

@@ -19,18 +19,18 @@ pub(super) fn check(fields: &VmSpecFields, checks: &mut Checks) {
         return;
     }
     checks.require(!fields.tpm, "tpm", || {
-        "is set, but the state of a TPM is not replicated: use one copy, in a shared pool".to_owned()
+        "is set, but TPM state is not replicated: use a shared pool instead of replication".to_owned()
     });
     for (index, disk) in fields.disks.iter().enumerate().filter(|(_, disk)| !disk.read_only) {
         let field = |name: &str| format!("disks[{index}].{name}");
         checks.require(disk.own_volume().is_some(), field("location"), || {
-            "is a file of one host, but only volumes in pools are replicated".to_owned()
+            "is a host file, but only volumes in pools are replicated".to_owned()
         });
         checks.require(disk.bus == DiskBus::VirtioBlk, field("bus"), || {
-            "must be virtio_blk for a VM with two copies".to_owned()
+            "must be virtio_blk for a replicated VM".to_owned()
         });
         checks.require(disk.cache != DiskCache::Unsafe, field("cache"), || {
-            "is unsafe, which never flushes: a VM with two copies needs another mode".to_owned()
+            "is unsafe, which never flushes: a replicated VM requires another cache mode".to_owned()
         });
     }
 }

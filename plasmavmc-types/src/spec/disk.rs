@@ -211,17 +211,17 @@ impl Disk {
     pub(super) fn check(&self, field: &str, checks: &mut Checks) {
         let has_size = (1..=MAX_DISK_MB).contains(&self.size_mb);
         checks.require(has_size, format!("{field}.size_mb"), || {
-            format!("is {} MB, allowed is 1 to {MAX_DISK_MB} MB", self.size_mb)
+            format!("is {} MB, expected 1 to {MAX_DISK_MB} MB", self.size_mb)
         });
         self.location.check(&format!("{field}.location"), checks);
         checks.require(
             !(self.read_only && self.bus == DiskBus::Sata),
             format!("{field}.read_only"),
-            || "is set, but a SATA disk cannot be; use virtio_blk or virtio_scsi".to_owned(),
+            || "is not supported for SATA disks; use virtio_blk or virtio_scsi".to_owned(),
         );
         let is_disk = self.own_volume().is_none_or(|volume| !volume.is_uefi_vars());
         checks.require(is_disk, format!("{field}.location.volume"), || {
-            format!("is {UEFI_VARS}, the name of the volume with the UEFI variables: choose another one")
+            format!("is {UEFI_VARS}, which is reserved for the UEFI variables: choose another name")
         });
         let is_async_cached = self.aio == DiskAio::Native && !self.cache.is_direct();
         checks.require(!is_async_cached, format!("{field}.aio"), || {
@@ -229,7 +229,7 @@ impl Disk {
         });
         let is_taken_over = self.kept_from.is_none() || self.own_volume().is_some();
         checks.require(is_taken_over, format!("{field}.kept_from"), || {
-            "is set, but only a volume that the VM writes can be taken over from another VM".to_owned()
+            "is set, but only a writable volume can be taken over from another VM".to_owned()
         });
         check_bandwidth(field, self.bandwidth_mb, checks);
         self.check_backing(&format!("{field}.backing"), checks);
@@ -248,7 +248,7 @@ impl Disk {
         let formats = std::iter::once(self.format).chain(self.backing.iter().map(|image| image.format));
         for (index, (above, image)) in formats.zip(&self.backing).enumerate() {
             checks.require(above == DiskFormat::Qcow2, format!("{field}[{index}]"), || {
-                "lies under a raw image, which cannot be a clone".to_owned()
+                "is below a raw image, which cannot have a backing file".to_owned()
             });
             image.location.check(&format!("{field}[{index}].location"), checks);
         }
@@ -308,7 +308,7 @@ pub(super) fn refuse_path(path: &Path) -> Option<String> {
     if !path.is_absolute() {
         Some(format!("is {text:?}, which is not absolute"))
     } else if path.components().any(|part| part == Component::ParentDir) {
-        Some(format!("is {text:?}, which goes back with `..`"))
+        Some(format!("is {text:?}, which must not contain `..`"))
     } else if text.contains(char::is_control) {
         Some(format!("is {text:?}, which has a control character"))
     } else if text.len() > MAX_PATH_BYTES {

@@ -9,7 +9,7 @@ use crate::invalid::Checks;
 const MAX_PORTS: usize = 64;
 /// Ports that the hosts need themselves, and for what. Whoever loses SSH to the hosts cannot repair them, and VMs in
 /// private networks get names from port 53 of their host.
-const RESERVED: [(u16, &str); 2] = [(22, "SSH to the hosts"), (53, "the names of VMs")];
+const RESERVED: [(u16, &str); 2] = [(22, "SSH to the hosts"), (53, "DNS for VMs")];
 
 /// Where the hosts serve the web of your network: the ports below 1024 that everybody who creates VMs may use.
 const OF_THE_WEB: [u16; 2] = [80, 443];
@@ -39,7 +39,10 @@ pub(super) fn check(ports: &[ExposedPort], checks: &mut Checks) {
         if let Some((port, use_of)) = RESERVED.iter().find(|(port, _)| exposed.port.get() == *port) {
             checks.refuse(
                 field(index),
-                format!("is {port}, which is for {use_of}: choose another port, such as 20{port}"),
+                format!(
+                    "is {port}, which is reserved for {use_of}: choose another port, such as \
+                     20{port}"
+                ),
             );
         }
     }

@@ -39,7 +39,7 @@ impl Cpu {
     pub(crate) fn check(&self, vcpus: u32, checks: &mut Checks) {
         let divides = self.sockets > 0 && vcpus.is_multiple_of(self.sockets);
         checks.require(divides, "cpu.sockets", || {
-            format!("is {}, which does not divide the {vcpus} vcpus evenly", self.sockets)
+            format!("is {}, which does not divide the {vcpus} vCPUs evenly", self.sockets)
         });
     }
 }
@@ -113,7 +113,7 @@ pub(super) fn check(fields: &VmSpecFields, checks: &mut Checks) {
     let family = fields.machine.family();
     checks.require(!is_secure || family == MachineFamily::Q35, "firmware", || {
         format!(
-            "asks for secure boot, which machine type {} cannot do; q35 can",
+            "enables secure boot, which machine type {} does not support; use q35",
             fields.machine
         )
     });

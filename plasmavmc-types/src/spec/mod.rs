@@ -226,7 +226,10 @@ impl VmSpec {
         fields.affinity.check(&mut checks);
         checks.require_at_most("labels", fields.labels.len(), MAX_LABELS);
         checks.require(fields.notes.len() <= MAX_NOTES_BYTES, "notes", || {
-            format!("has {} bytes, and may have {MAX_NOTES_BYTES}", fields.notes.len())
+            format!(
+                "has {} bytes, at most {MAX_NOTES_BYTES} are allowed",
+                fields.notes.len()
+            )
         });
         let is_text = |letter: char| !letter.is_control() || letter == '\n' || letter == '\t';
         checks.require(fields.notes.chars().all(is_text), "notes", || {
@@ -348,7 +351,7 @@ fn check_backing_is_not_written(disks: &[Disk], checks: &mut Checks) {
                 format!("disks[{index}].backing[{layer}].location"),
                 || {
                     let other = user.unwrap_or_default();
-                    format!("is {}, which disks[{other}] is made of", image.location)
+                    format!("is {}, which is already used by disks[{other}]", image.location)
                 },
             );
         }
@@ -360,7 +363,7 @@ fn check_boot_order(fields: &VmSpecFields, checks: &mut Checks) {
     for (index, name) in fields.boot_order.iter().enumerate() {
         let is_device = device_names(fields).any(|device| device == name);
         checks.require(is_device, field(index), || {
-            format!("names {name}, which is no disk, no CD-ROM and no NIC")
+            format!("refers to {name}, which is not a disk, CD-ROM drive or network card")
         });
     }
     checks.require_unique(&fields.boot_order, field);

@@ -58,7 +58,7 @@ impl fmt::Display for NicNetwork {
         match self {
             Self::Named(network) => write!(f, "network {network}"),
             Self::Bridge(bridge) => write!(f, "bridge {bridge}"),
-            Self::User => f.write_str("network of QEMU's own"),
+            Self::User => f.write_str("QEMU user-mode network"),
         }
     }
 }
@@ -93,17 +93,17 @@ impl Nic {
         checks.require_range(&queues, self.queues, 1..=MAX_QUEUES);
         let is_named = matches!(self.network, NicNetwork::Named(_));
         checks.require(self.address.is_none() || is_named, format!("{field}.address"), || {
-            "is set, but only a private network of the cluster gives addresses".to_owned()
+            "is set, but only a private network of the cluster assigns addresses".to_owned()
         });
         let is_limitable = self.bandwidth_mb.is_none() || self.network != NicNetwork::User;
         checks.require(is_limitable, format!("{field}.bandwidth_mb"), || {
-            "is set, but QEMU's own network cannot be limited".to_owned()
+            "is not supported on a QEMU user-mode network".to_owned()
         });
         check_bandwidth(field, self.bandwidth_mb, checks);
         let has_queues = self.model == NicModel::Virtio && self.network != NicNetwork::User;
         checks.require(self.queues <= 1 || has_queues, queues, || {
             format!(
-                "is {}, but only a virtio card on a bridge has more than one",
+                "is {}, but only a virtio card on a bridge supports multiple queues",
                 self.queues
             )
         });
@@ -131,7 +131,7 @@ impl MacAddress {
         } else if bytes[0] & 1 == 1 {
             Err(Invalid::whole(
                 "MAC address",
-                format!("{address} means a group, not one card"),
+                format!("{address} is a multicast address"),
             ))
         } else {
             Ok(address)

@@ -65,7 +65,7 @@ impl Affinity {
             for (index, vm) in apart.iter().enumerate() {
                 let is_free = !together.contains(vm);
                 checks.require(is_free, format!("affinity.{kind}apart_from[{index}]"), || {
-                    format!("is {vm}, which affinity.{kind}together_with names too")
+                    format!("is {vm}, which is also in affinity.{kind}together_with")
                 });
             }
         }

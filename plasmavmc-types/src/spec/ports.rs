@@ -53,7 +53,7 @@ fn range(text: &str) -> Result<(u16, u16), Invalid> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let range = number(first).zip(number(last)).filter(|(first, last)| first <= last);
     range.ok_or_else(|| {
-        let problem = format!("{text:?} is no port from 1 to 65535 and no range; write for example 22,80,8000-8100");
+        let problem = format!("{text:?} is not a port from 1 to 65535 or a port range; example: 22,80,8000-8100");
         Invalid::whole("list of ports", problem)
     })
 }
@@ -101,7 +101,7 @@ mod tests {
         }
         for bad in ["", "0", "22,", "65536", "90-80", "80-", "ssh", "22;80", "1-2-3"] {
             let refused = AllowedPorts::new(bad).unwrap_err().to_string();
-            assert!(refused.contains("write for example"), "{bad}: {refused}");
+            assert!(refused.contains("example: 22,80"), "{bad}: {refused}");
         }
         assert!(AllowedPorts::new(&["22"; 65].join(",")).is_err());
     }

@@ -22,7 +22,7 @@ pub(super) fn check(fields: &VmSpecFields, checks: &mut Checks) {
     if let Some(ReadyWhen::Script(script)) = &fields.ready_when {
         checks.require_range("ready_when.script bytes", script.len(), 1..=MAX_SCRIPT_BYTES);
         checks.require(fields.agent != AgentPolicy::None, "ready_when.script", || {
-            "runs through the guest agent, but agent says that there is none".to_owned()
+            "requires the guest agent, but agent is none".to_owned()
         });
     }
 }

@@ -5,7 +5,8 @@ use crate::text::{checked_text, refuse_word};
 fn refuse_cpu_model(text: &str) -> Option<String> {
     refuse_word(text, 64).or_else(|| {
         // With this value, QEMU would print its list of models and exit at every start.
-        let reason = "\"help\" is no CPU model; 'qemu-system-x86_64 -cpu help' on a host lists those it has";
+        let reason = "\"help\" is not a CPU model; run 'qemu-system-x86_64 -cpu help' on a host to list \
+             the models";
         (text == "help").then(|| reason.to_owned())
     })
 }
@@ -53,7 +54,7 @@ checked_text!(
 checked_text!(
     /// A network card of a host, named as the kernel allows it.
     CardName,
-    "name of a network card",
+    "network card name",
     |text| refuse_word(text, 15)
 );
 

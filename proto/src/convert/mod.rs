@@ -23,7 +23,7 @@ pub(crate) fn read_enum<E: TryFrom<i32>>(checks: &mut Checks, field: &str, numbe
 }
 
 pub(crate) fn refuse_number(checks: &mut Checks, field: &str, number: impl Display) {
-    checks.refuse(field, format!("is {number}, which means nothing to this version"));
+    checks.refuse(field, format!("is {number}, which is not supported by this version"));
 }
 
 #[cfg(test)]

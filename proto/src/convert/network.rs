@@ -45,13 +45,13 @@ pub fn network_from_api(
     let kind = match network.bridge.is_empty() && network.bridges.is_empty() && network.vlan == 0 {
         true => {
             checks.require(!network.direct, "direct", || {
-                "is set, but a private network has no bridge that could be missing".to_owned()
+                "is set, but does not apply to a private network".to_owned()
             });
             private(&mut checks, &network.subnet, network.isolated, free)
         }
         false => {
             checks.require(network.subnet.is_empty(), "subnet", || {
-                "is given, but a network with a bridge has the addresses of the hosts' network".to_owned()
+                "is set, but a bridged network uses the addresses of the hosts' network".to_owned()
             });
             checks.require(!network.isolated, "isolated", || {
                 "is set, but only a private network can be isolated".to_owned()

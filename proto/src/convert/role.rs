@@ -12,7 +12,7 @@ pub fn role_from_api(number: i32) -> Result<Role, Invalid> {
         Ok(api::Role::Unspecified) => Err(Invalid::whole("role", "is missing: choose viewer, operator or admin")),
         Err(_) => Err(Invalid::whole(
             "role",
-            format!("is {number}, which means nothing to this version"),
+            format!("is {number}, which is not supported by this version"),
         )),
     }
 }

@@ -351,7 +351,7 @@ impl Life<'_> {
 
     /// Pulls the plug, which must work whatever the guest does, and boots the guest in its original state.
     async fn begins_afresh(&self) -> Result<()> {
-        is_done(&self.client.stop(&self.id, true).await?).context("pulling the plug")?;
+        is_done(&self.client.stop(&self.id, true).await?).context("forcing power off")?;
         is_done(&self.client.start(&self.id).await?).context("starting it again")?;
         self.answers_anew("", PATIENCE * self.factor).await.map(drop)
     }

@@ -63,7 +63,7 @@ export function useForm<T extends Values>(
             ([path, problem]) =>
               [
                 fieldOf(path) ?? '',
-                sentence(`this ${problem}${path.endsWith('_mb') ? ' (sizes in MiB)' : ''}`),
+                sentence(`this value ${problem}${path.endsWith('_mb') ? ' (sizes in MiB)' : ''}`),
               ] as const,
           )
         : [];

@@ -129,7 +129,7 @@ export function Table<T>({ label, items, columns, empty }: TableProps<T>) {
 /** Links to the parts of a view. */
 export function Tabs({ base, tabs, current }: { base: string; tabs: Record<string, string | false>; current: string }) {
   return (
-    <nav class="tabs" aria-label="Parts of this view">
+    <nav class="tabs" aria-label="Tabs">
       {Object.entries(tabs).map(
         ([path, name]) =>
           name && (

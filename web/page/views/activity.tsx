@@ -20,7 +20,7 @@ const objectOf = ({ subject, vmName, image, parameters }: Operation) =>
 /** The server's advice names commands. For the most frequent failure, the page has its own. */
 function whyFailed({ reason, message }: OperationError): string {
   if (!reason.startsWith('AGENT_')) return sentence(message);
-  return 'The guest agent does not answer. Wait until the guest has booted, or power it off. If it has no agent, say so under Edit.';
+  return 'The guest agent did not respond. Wait for the guest to boot, or power off the VM. If no agent is installed, change the shutdown method under Edit.';
 }
 
 export function Progress({ of: operation }: { of: Operation }) {
@@ -28,7 +28,7 @@ export function Progress({ of: operation }: { of: Operation }) {
   return (
     <>
       <span class="muted grows">
-        {operation.step || 'waits for its turn'}
+        {operation.step || 'queued'}
         {totalBytes > 0 && `: ${bytes(doneBytes)} of ${bytes(totalBytes)}`}
       </span>
       <progress
@@ -74,7 +74,7 @@ export function Activity({ isMeant = () => true }: { isMeant?: (operation: Opera
   const shown = [...all.filter(isUnderWay), ...all.filter((it) => it.error && isRecent(it) && isLatest(it))];
   if (!shown.length) return null;
   return (
-    <ul class="activity card" aria-label="Under way, and failed">
+    <ul class="activity card" aria-label="Active and failed operations">
       {shown.slice(0, MOST).map((operation) => (
         <Line key={operation.id} operation={operation} />
       ))}

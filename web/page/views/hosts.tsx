@@ -12,6 +12,12 @@ import { Copy, Facts, Heading, Meter, State, Table } from '../parts/show';
 import { go, route } from '../route';
 import { isAdmin } from '../session';
 
+const DRAIN_STATES: Partial<Record<LeavingVm_State, string>> = {
+  [LeavingVm_State.WAITS]: 'queued',
+  [LeavingVm_State.MIGRATES]: 'migrating',
+  [LeavingVm_State.STAYS]: 'not migrated',
+};
+
 export function HostCard({ host }: { host: Host }) {
   const isAlive = host.state === Host_State.ALIVE;
   return (
@@ -40,7 +46,7 @@ export function HostCard({ host }: { host: Host }) {
           />
         ))}
       {hostState(host)[1] === 'bad' && (
-        <p class="muted">Last heard {Math.round(Number(host.lastHeardMs) / 1000)} s ago.</p>
+        <p class="muted">Last heartbeat {Math.round(Number(host.lastHeardMs) / 1000)} s ago.</p>
       )}
     </div>
   );
@@ -49,7 +55,7 @@ export function HostCard({ host }: { host: Host }) {
 export function Hosts() {
   const [, name] = route.value;
   const host = hosts.value.find((host) => host.name === name);
-  if (name) return host ? <HostView key={host.id} host={host} /> : <Heading title={`There is no host ${name}`} />;
+  if (name) return host ? <HostView key={host.id} host={host} /> : <Heading title={`Host ${name} not found`} />;
   const roleOf = (host: Host) => status.value?.members.find(({ name }) => name === host.name)?.role;
   return (
     <>
@@ -67,8 +73,8 @@ export function Hosts() {
           Name: ({ name }) => <a href={`#/hosts/${name}`}>{name}</a>,
           State: (host) => <State of={hostState(host)} />,
           VMs: ({ vms }) => vms,
-          'CPUs given': ({ vcpus, vcpusUsed }) => vcpus > 0 && `${vcpusUsed} of ${vcpus}`,
-          'Memory given': ({ memoryMb, memoryUsedMb }) =>
+          'Allocated vCPUs': ({ vcpus, vcpusUsed }) => vcpus > 0 && `${vcpusUsed} of ${vcpus}`,
+          'Allocated memory': ({ memoryMb, memoryUsedMb }) =>
             memoryMb > 0 && `${mebibytes(memoryUsedMb)} of ${mebibytes(memoryMb)}`,
           Address: ({ addresses }) => addresses[0],
           Role: roleOf,
@@ -88,8 +94,7 @@ function Invitation({ line }: { line: string }) {
   return (
     <Dialog title="Add a host">
       <p>
-        Install the package of PlasmaVMC on the new host, and paste this there. It works once, within an hour, and is
-        worth a root password.
+        Install PlasmaVMC on the new host and run this command there. The token can be used once and expires in 1 hour. Keep it as secret as a root password.
       </p>
       <Copy label="On the new host" text={`sudo plasmavmc cluster join ${line}`} />
       <p role="status">
@@ -107,7 +112,7 @@ function HostView({ host }: { host: Host }) {
   const drain = () =>
     confirm(
       `Drain ${name}?`,
-      'Its VMs migrate to the other hosts while they run, and it gets no new ones.',
+      'Running VMs are live-migrated to other hosts, and no new VMs are placed on this host.',
       'Drain',
       () => api.hosts.drainHost({ id }),
     );
@@ -124,11 +129,11 @@ function HostView({ host }: { host: Host }) {
         <p class="banner warn">{sentence(text)}</p>
       ))}
       <Table
-        label="VMs that leave"
+        label="Drain progress"
         items={host.leaving}
         columns={{
-          Leaving: ({ vm }) => <a href={`#/vms/${vm}`}>{vm}</a>,
-          State: ({ state, text }) => `${LeavingVm_State[state].toLowerCase()}${text && `: ${text}`}`,
+          VM: ({ vm }) => <a href={`#/vms/${vm}`}>{vm}</a>,
+          State: ({ state, text }) => `${DRAIN_STATES[state] ?? 'unknown'}${text && `: ${text}`}`,
         }}
       />
       <div class="columns">
@@ -136,9 +141,9 @@ function HostView({ host }: { host: Host }) {
           <Facts
             of={{
               Address: host.addresses.join('\n'),
-              CPUs: host.vcpus > 0 && `${host.vcpusUsed} of ${host.vcpus} given to VMs`,
+              vCPUs: host.vcpus > 0 && `${host.vcpusUsed} of ${host.vcpus} allocated`,
               Memory:
-                host.memoryMb > 0 && `${mebibytes(host.memoryUsedMb)} of ${mebibytes(host.memoryMb)} given to VMs`,
+                host.memoryMb > 0 && `${mebibytes(host.memoryUsedMb)} of ${mebibytes(host.memoryMb)} allocated`,
               Pools: host.poolPlaces
                 .map(
                   (pool) =>
@@ -154,16 +159,16 @@ function HostView({ host }: { host: Host }) {
           />
         </div>
         <section>
-          <h2>If it died now</h2>
+          <h2>If this host fails</h2>
           <Waiting {...fates} />
           <Table
-            label="If it died now"
+            label="If this host fails"
             items={fates.data}
-            empty="No VM would notice."
+            empty="No VMs would be affected."
             columns={{
               VM: ({ vm }) => <a href={`#/vms/${vm}`}>{vm}</a>,
-              'Then on': ({ host }) => host || <State of={['nowhere', 'bad']} />,
-              'What happens': ({ text }) => text,
+              'Failover host': ({ host }) => host || <State of={['none', 'bad']} />,
+              Outcome: ({ text }) => text,
             }}
           />
         </section>
@@ -176,7 +181,7 @@ function Remove({ host }: { host: Host }) {
   const form = useForm({ dead: '' });
   const isSilent = [Host_State.SILENT, Host_State.FENCED].includes(host.state);
   async function send({ dead }: typeof form.values) {
-    Mistakes.check({ dead: isSilent && !dead && 'Confirm this first.' });
+    Mistakes.check({ dead: isSilent && !dead && 'Confirmation is required.' });
     await api.cluster.removeHost({ id: host.id, dead: !!dead });
     go('hosts');
   }
@@ -184,11 +189,11 @@ function Remove({ host }: { host: Host }) {
     <FormDialog title={`Remove ${host.name} from the cluster?`} form={form} action="Remove" send={send} isDangerous>
       <p>
         {isSilent
-          ? 'Its VMs start elsewhere. If it still runs them, they run twice.'
-          : 'It must have no VMs: drain it first.'}
+          ? 'The VMs of this host restart on other hosts. If this host is still running them, they will run twice.'
+          : 'The host must have no VMs. Drain it first.'}
       </p>
       {(isSilent || host.state === Host_State.WITNESS) && (
-        <Check label="It is switched off, and will never come back" {...form.field('dead')} />
+        <Check label="This host is permanently powered off" {...form.field('dead')} />
       )}
     </FormDialog>
   );

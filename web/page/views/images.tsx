@@ -16,7 +16,7 @@ export function Images() {
   const offers = useLoaded(() => api.images.listOffers({}), [], 60_000).data?.offers;
   const has = (offered: string) => loaded.data?.images.some(({ name }) => name === offered);
   const remove = (name: string) =>
-    confirm(`Delete image ${name}?`, 'VMs that were made from it keep their disks.', 'Delete', () =>
+    confirm(`Delete image ${name}?`, 'VMs created from this image keep their disks.', 'Delete', () =>
       api.images.deleteImage({ name }).then(loaded.reload),
     );
   return (
@@ -24,7 +24,7 @@ export function Images() {
       <Heading title="Images">
         {isAdmin.value && (
           <button class="primary" onClick={() => open(<FromAddress />)}>
-            Download from an address
+            Download from URL
           </button>
         )}
       </Heading>
@@ -33,10 +33,10 @@ export function Images() {
       <Table<Image>
         label="Images"
         items={loaded.data?.images}
-        empty="The cluster has none yet."
+        empty="No images yet."
         columns={{
           Name: ({ name }) => name,
-          Kind: ({ iso }) => (iso ? 'ISO' : 'disk'),
+          Type: ({ iso }) => (iso ? 'ISO' : 'disk'),
           Size: ({ sizeMb }) => mebibytes(sizeMb),
           'Used by': ({ vms }) => some(vms),
           Added: ({ createdAtMs }) => time(createdAtMs),
@@ -51,16 +51,16 @@ export function Images() {
         }}
       />
       <p class="muted">
-        A file on your machine becomes an image with <code>plasmavmc image import FILE</code>.
+        To upload a local file, run <code>plasmavmc image import FILE</code>.
       </p>
-      <h2>From publishers</h2>
+      <h2>Image catalog</h2>
       <Table<Offer>
-        label="From publishers"
+        label="Image catalog"
         items={offers}
         columns={{
           Name: ({ name }) => name,
-          System: ({ title }) => title,
-          User: ({ user }) => user,
+          'Operating system': ({ title }) => title,
+          'Default user': ({ user }) => user,
           ...(isOperator.value && {
             Actions: ({ name }) => {
               const verb = has(name) ? 'Update' : 'Download';
@@ -86,13 +86,13 @@ function FromAddress() {
   const ending = /\.(\w+)(\.(gz|xz|zst))?([?#].*)?$/.exec(form.values.url.trim())?.[1]?.toUpperCase();
   const guessed = known.find((name) => name === ending) ?? 'QCOW2';
   const formats = [
-    ['', `by the address: ${guessed.toLowerCase()}`] as const,
+    ['', `from file extension: ${guessed.toLowerCase()}`] as const,
     ...known.map((name) => [`${ImageFormat[name]}`, name.toLowerCase()] as const),
   ];
   function send({ name, url, format, sha256 }: typeof form.values) {
     Mistakes.check({
-      name: !name && 'Type a name.',
-      url: !/^https?:\/\/./.test(url.trim()) && 'Type an address that begins with https://.',
+      name: !name && 'Enter a name.',
+      url: !/^https?:\/\/./.test(url.trim()) && 'Enter a URL that starts with https://.',
     });
     return api.images.pullImage({
       name,
@@ -104,11 +104,11 @@ function FromAddress() {
   return (
     <FormDialog title="Download an image" form={form} action="Download" send={send}>
       <Field label="Name" {...form.field('name')} />
-      <Field label="Address" {...form.field('url')} />
+      <Field label="URL" {...form.field('url')} />
       <Field label="Format" options={formats} {...form.field('format')} />
       <Field
         label="SHA-256"
-        hint="As its publisher states it. The file is refused if it has another one."
+        hint="The checksum from the publisher. The download is rejected if it does not match."
         {...form.field('sha256')}
       />
     </FormDialog>

@@ -91,7 +91,7 @@ export function Events(query: Query) {
         />
         {found && found.length > SHOWN && (
           <span class="muted">
-            The latest {SHOWN} of {found.length}.
+            Showing the latest {SHOWN} of {found.length}.
           </span>
         )}
       </div>
@@ -99,10 +99,10 @@ export function Events(query: Query) {
       <Table
         label="Log"
         items={found?.slice(0, SHOWN)}
-        empty="Nothing that is still known."
+        empty="No events found."
         columns={{
-          When: ({ atMs }) => <span class="muted whole">{atMs > 0 && time(atMs)}</span>,
-          What: ({ text, by }) => (by ? text : sentence(text)),
+          Time: ({ atMs }) => <span class="muted whole">{atMs > 0 && time(atMs)}</span>,
+          Event: ({ text, by }) => (by ? text : sentence(text)),
         }}
       />
     </>
@@ -114,7 +114,7 @@ export function Log() {
   return (
     <>
       <Heading title="Log" />
-      <Tabs base="log" tabs={{ '': 'Events', calls: isAdmin.value && 'Who did what' }} current={tab} />
+      <Tabs base="log" tabs={{ '': 'Events', calls: isAdmin.value && 'Audit log' }} current={tab} />
       <Events key={tab} by={tab === 'calls' ? '*' : ''} />
     </>
   );

@@ -8,8 +8,8 @@ export function Login() {
     if (code) return logIn({ code });
     Mistakes.check(
       link
-        ? { link: 'This is no link from the command below.' }
-        : { name: !name && 'Type your name.', password: !password && 'Type your password.' },
+        ? { link: 'Invalid login link. Create one with “sudo plasmavmc login --web”.' }
+        : { name: !name && 'Enter your user name.', password: !password && 'Enter your password.' },
     );
     await logIn({ name: name.trim(), password });
   }
@@ -22,7 +22,7 @@ export function Login() {
       )}
       <Field label="Name" autocomplete="username" autofocus {...form.field('name')} />
       <Field label="Password" secret="current-password" {...form.field('password')} />
-      <Field label="Or a link" hint="On any host, “sudo plasmavmc login --web” prints one." {...form.field('link')} />
+      <Field label="Or a login link" hint="To get a link, run “sudo plasmavmc login --web” on any host." {...form.field('link')} />
     </Form>
   );
 }

@@ -54,8 +54,8 @@ export function LostServer() {
   return (
     <p class="banner bad" role="alert" title={lost.value}>
       <span>
-        {isLost ? `${name} does not answer.` : `${name} is cut off from the others.`} What you see may be out of date.
-        {unsent.value > 0 && ' The page stays here, so that nothing you have typed is lost.'}
+        {isLost ? `${name} is not responding.` : `${name} has no quorum.`} This page may be out of date.
+        {unsent.value > 0 && ' Automatic redirect is paused to keep your unsaved input.'}
       </span>
       {others().map(({ name, origin }) => (
         <a key={name} href={linkTo(origin)} onClick={leave(origin)}>

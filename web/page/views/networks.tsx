@@ -9,8 +9,8 @@ import { Heading, Table } from '../parts/show';
 import { isAdmin } from '../session';
 
 function kindOf({ subnet, isolated, vlan, bridge, direct }: Network): string {
-  if (subnet) return `private, ${subnet}${isolated ? ', isolated' : ''}`;
-  return vlan ? `VLAN ${vlan}` : `bridge ${bridge}${direct ? ', or the network card of the host' : ''}`;
+  if (subnet) return `Private (${isolated ? 'isolated' : 'NAT'}), ${subnet}`;
+  return vlan ? `VLAN ${vlan}` : `Bridged to ${bridge}${direct ? ' or the host’s network card' : ''}`;
 }
 
 function vmsIn(name: string): string[] {
@@ -23,7 +23,7 @@ function vmsIn(name: string): string[] {
 export function Networks() {
   const loaded = useLoaded(() => api.networks.listNetworks({}));
   const remove = (name: string) =>
-    confirm(`Delete network ${name}?`, 'No VM may use it.', 'Delete', () =>
+    confirm(`Delete network ${name}?`, 'A network can only be deleted if no VM uses it.', 'Delete', () =>
       api.networks.deleteNetwork({ name }).then(loaded.reload),
     );
   return (
@@ -39,10 +39,10 @@ export function Networks() {
       <Table<Network>
         label="Networks"
         items={loaded.data?.networks}
-        empty="The cluster has none."
+        empty="No networks."
         columns={{
           Name: ({ name }) => name,
-          Kind: kindOf,
+          Type: kindOf,
           Hosts: ({ hosts }) => hosts.join(', ') || 'none',
           VMs: ({ name }) => some(vmsIn(name)),
           ...(isAdmin.value && {
@@ -65,9 +65,9 @@ function NewNetwork({ done }: { done: () => void }) {
   const isPrivate = form.values.kind === 'private';
   function send({ name, subnet, isolated, bridge, vlan }: typeof form.values) {
     Mistakes.check({
-      name: !name && 'Type a name.',
-      bridge: !isPrivate && !bridge && 'Type the name of the bridge.',
-      vlan: !isPrivate && !/^\d{0,4}$/.test(vlan) && 'Type a number from 1 to 4094.',
+      name: !name && 'Enter a name.',
+      bridge: !isPrivate && !bridge && 'Enter a bridge name.',
+      vlan: !isPrivate && !/^\d{0,4}$/.test(vlan) && 'Enter a number from 1 to 4094.',
     });
     const network = isPrivate ? { name, subnet, isolated: !!isolated } : { name, bridge, vlan: Number(vlan) };
     return api.networks.createNetwork({ network }).then(done);
@@ -76,23 +76,23 @@ function NewNetwork({ done }: { done: () => void }) {
     <FormDialog title="New network" form={form} action="Create" send={send}>
       <Field label="Name" {...form.field('name')} />
       <Field
-        label="Kind"
+        label="Type"
         options={[
-          ['private', 'private: only its VMs, on all hosts'],
-          ['bridge', 'bridged: in the network of the hosts'],
+          ['private', 'Private (NAT), across all hosts'],
+          ['bridge', 'Bridged to your LAN'],
         ]}
         {...form.field('kind')}
       />
       {isPrivate && (
         <Field
           label="Subnet"
-          hint="Such as 10.90.7.0/24. If this is empty, the cluster chooses."
+          hint="For example, 10.90.7.0/24. Leave empty to assign one automatically."
           {...form.field('subnet')}
         />
       )}
-      {isPrivate && <Check label="Keep its VMs from reaching the world" {...form.field('isolated')} />}
-      {!isPrivate && <Field label="Bridge" hint="It must exist on the hosts." {...form.field('bridge')} />}
-      {!isPrivate && <Field label="VLAN" hint="Empty for none." {...form.field('vlan')} />}
+      {isPrivate && <Check label="Isolated (no outbound access)" {...form.field('isolated')} />}
+      {!isPrivate && <Field label="Bridge" hint="The bridge must already exist on the hosts." {...form.field('bridge')} />}
+      {!isPrivate && <Field label="VLAN" hint="Leave empty for no VLAN." {...form.field('vlan')} />}
     </FormDialog>
   );
 }

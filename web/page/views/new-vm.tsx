@@ -168,9 +168,9 @@ export function NewVm() {
     const wrongKey = !isIso && lines(values.keys).some((key) => !/^(ssh-|ecdsa-|sk-)\S+ \S/.test(key));
     Mistakes.check({
       ...mistakesIn(values),
-      ...(isTaken && { name: 'A VM has this name already.' }),
+      ...(isTaken && { name: 'A VM with this name already exists.' }),
       size: wrongSize(values.size),
-      keys: wrongKey && 'Paste public keys, which begin like ssh-ed25519 AAAA.',
+      keys: wrongKey && 'Expected one SSH public key per line, such as “ssh-ed25519 AAAA…”.',
     });
     if (!isRepeated) sent.current = { values: JSON.stringify(values), requestId: crypto.randomUUID() };
     const request = { ...requestFor(values, isIso), requestId: sent.current.requestId };
@@ -181,8 +181,8 @@ export function NewVm() {
   }
 
   const keysHint = sshKeys.length
-    ? 'If this is empty, the guest gets the keys of the cluster.'
-    : 'Paste the content of ~/.ssh/id_ed25519.pub. For the console, you can set a password later.';
+    ? 'Leave empty to use the cluster’s SSH keys.'
+    : 'Paste the contents of ~/.ssh/id_ed25519.pub. You can set a console password later.';
   return (
     <>
       <Heading title="New VM" />
@@ -197,9 +197,9 @@ export function NewVm() {
                 hint={
                   image
                     ? isIso
-                      ? 'You install it on the screen of the VM.'
+                      ? 'Run the installer from the VM’s Screen tab.'
                       : ''
-                    : 'It is downloaded from its publisher first.'
+                    : 'The image is downloaded from its publisher first.'
                 }
                 {...form.field('image')}
                 options={[
@@ -208,29 +208,29 @@ export function NewVm() {
                 ]}
               />
               <div class="row">
-                <Field label="CPUs" {...form.field('vcpus')} />
+                <Field label="vCPUs" {...form.field('vcpus')} />
                 <Field label="Memory" {...form.field('memory')} />
                 <Field label="Disk" {...form.field('size')} />
               </div>
               <Field
                 label="Network"
-                options={networks.map(({ name, subnet }) => [
+                options={networks.map(({ name, subnet, isolated }) => [
                   name,
-                  subnet ? `${name} (${subnet}, reached through the hosts)` : `${name} (like the hosts)`,
+                  subnet ? `${name}: Private (${isolated ? 'isolated' : 'NAT'}), ${subnet}` : `${name}: Bridged to your LAN`,
                 ])}
                 {...form.field('network')}
               />
               {!isIso && <Field label="SSH keys" rows={3} hint={keysHint} {...form.field('keys')} />}
               <details>
-                <summary>More</summary>
+                <summary>Advanced</summary>
                 <div class="row">
                   <Field label="Pool" options={[...pools].map((name) => [name, name])} {...form.field('pool')} />
                   <Field
-                    label="Replica of the disk"
+                    label="Disk replication"
                     options={[
-                      ['', 'if there is room'],
-                      ['2', 'yes'],
-                      ['1', 'no'],
+                      ['', 'automatic (if space allows)'],
+                      ['2', 'on'],
+                      ['1', 'off'],
                     ]}
                     {...form.field('copies')}
                   />
@@ -246,8 +246,8 @@ export function NewVm() {
             </Form>
           </div>
           <div>
-            <Copy label="The same as a command" text={commandFor(form.values, defaults, isIso)} />
-            <Copy label="The same as a file for plasmavmc apply" text={fileFor(form.values, isIso, !image)} />
+            <Copy label="Equivalent command" text={commandFor(form.values, defaults, isIso)} />
+            <Copy label="Equivalent file for plasmavmc apply" text={fileFor(form.values, isIso, !image)} />
           </div>
         </div>
       )}

@@ -28,7 +28,7 @@ function Verdict() {
   return (
     <section class={`verdict ${tone?.value}`}>
       <div aria-live="polite">
-        <h1>{text?.value || 'Asking the other hosts…'}</h1>
+        <h1>{text?.value || 'Loading cluster status…'}</h1>
         {advice?.value && <p>{advice}</p>}
       </div>
       {isOperator.value && (
@@ -58,8 +58,8 @@ const coverage = computed(() => {
   if (!backups.backedUp) return 'none';
   const old = (atMs: bigint) => `at most ${age(now.value, atMs)} old`;
   const booted = backups.knownToBoot
-    ? `${backups.knownToBoot} known to boot, ${old(backups.oldestBootedAtMs)}`
-    : 'none is known to boot';
+    ? `${backups.knownToBoot} restore-tested, ${old(backups.oldestBootedAtMs)}`
+    : 'none restore-tested';
   return `${backups.backedUp} of ${count(backups.vms, 'VM')} with disks, ${old(backups.oldestAtMs)}; ${booted}`;
 });
 

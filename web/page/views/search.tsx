@@ -88,7 +88,7 @@ export function Search() {
         onBlur={() => (text.value = '')}
         onFocus={() => loadOthers().catch(() => {})}
       />
-      <ul id="found" role="listbox" aria-label="Found" hidden={!found.length}>
+      <ul id="found" role="listbox" aria-label="Search results" hidden={!found.length}>
         {found.map((it, index) => (
           <li
             key={it.path + it.name}
@@ -101,7 +101,7 @@ export function Search() {
           </li>
         ))}
       </ul>
-      {query && !found.length && <p role="status">Nothing found</p>}
+      {query && !found.length && <p role="status">No results</p>}
     </div>
   );
 }

@@ -19,7 +19,7 @@ export function Settings() {
         {isAdmin.value && <AlertSettings />}
         <div>
           <section class="card">
-            <h2>You</h2>
+            <h2>Account</h2>
             <Facts
               of={{
                 Name: name,
@@ -54,8 +54,7 @@ function AlertSettings() {
     <section class="card">
       <h2>Alerts</h2>
       <p class="muted">
-        For a dead host, a lost majority, a replica out of sync, a low pool, a failed VM and a wrong clock; and again
-        when it is over.
+        Sent on host failure, quorum loss, out-of-sync replicas, low pool space, VM failure and clock skew, and again when the problem is resolved.
       </p>
       <Waiting {...loaded} />
       {loaded.data && <AlertForm alerts={loaded.data} done={loaded.reload} />}
@@ -77,13 +76,13 @@ function AlertForm({ alerts, done }: { alerts: Alerts; done: () => void }) {
   async function send({ webhook, to, ...mail }: typeof stored) {
     // The server does not show the whole address, so it is sent only if it was replaced.
     const isNew = webhook !== stored.webhook;
-    Mistakes.check({ webhook: isNew && webhook.includes('…') && 'Type the whole address.' });
+    Mistakes.check({ webhook: isNew && webhook.includes('…') && 'Enter the full URL.' });
     const set = await api.alerts.setAlerts({
       webhook: isNew ? webhook.trim() : undefined,
       mail: { ...mail, to: lines(to) },
     });
     done();
-    if (!set.webhook && !set.mail) return 'Saved. Alerts go nowhere.';
+    if (!set.webhook && !set.mail) return 'Saved. No alert destination is configured.';
     await api.alerts.testAlerts({});
     return 'Saved, and a test message was sent.';
   }
@@ -92,7 +91,7 @@ function AlertForm({ alerts, done }: { alerts: Alerts; done: () => void }) {
       {alerts.problem && <p class="banner warn">{sentence(alerts.problem)}</p>}
       <Field
         label="Webhook"
-        hint="It gets JSON, as Slack, Discord, Mattermost and Gotify take it."
+        hint="Receives JSON compatible with Slack, Discord, Mattermost and Gotify."
         {...form.field('webhook')}
       />
       <Field
@@ -105,12 +104,12 @@ function AlertForm({ alerts, done }: { alerts: Alerts; done: () => void }) {
         <Field
           label="Mail password"
           secret="new-password"
-          hint={user && 'If this is empty, it stays.'}
+          hint={user && 'Leave empty to keep the current password.'}
           {...form.field('password')}
         />
       </div>
       <Field label="From" {...form.field('from')} />
-      <Field label="To" rows={2} hint="One address on each line." {...form.field('to')} />
+      <Field label="To" rows={2} hint="One address per line." {...form.field('to')} />
     </Form>
   );
 }
@@ -132,7 +131,7 @@ function SshKeys() {
         <Field
           label="Public keys"
           rows={3}
-          hint="New VMs get these, unless they are given others."
+          hint="Default keys for new VMs."
           {...form.field('keys')}
         />
       </Form>
@@ -154,7 +153,7 @@ function Timings() {
       Object.fromEntries(
         Object.entries(values).map(([name, text]) => [
           name,
-          !/^\d{1,6}(\.\d+)?$/.test(text) && 'Type a number of seconds.',
+          !/^\d{1,6}(\.\d+)?$/.test(text) && 'Enter a number of seconds.',
         ]),
       ),
     );
@@ -170,12 +169,11 @@ function Timings() {
     <section class="card">
       <h2>Failover</h2>
       <p class="muted">
-        In seconds. A host without contact first freezes its VMs; then the others start them. That must be at least a
-        quarter later, and a second.
+        All values are in seconds. A host that loses contact freezes its HA VMs before other hosts restart them. “Fail over after” must exceed “Freeze after” by at least 25 % and at least 1 second.
       </p>
       <Form form={form} action="Save timings" send={send}>
         <div class="row">
-          <Field label="Heartbeat every" {...form.field('heartbeat')} />
+          <Field label="Heartbeat interval" {...form.field('heartbeat')} />
           <Field label="Freeze after" {...form.field('freeze')} />
           <Field label="Fail over after" {...form.field('failover')} />
         </div>
@@ -188,23 +186,23 @@ function Balancing() {
   const loaded = useLoaded(() => api.hosts.planBalance({}), [], 30_000);
   const form = useForm({ moves: `${loaded.data?.movesPerHour ?? 0}` }, () => 'moves');
   async function send({ moves }: typeof form.values) {
-    Mistakes.check({ moves: !/^\d{1,2}$/.test(moves) && 'Type a number from 0 to 60.' });
+    Mistakes.check({ moves: !/^\d{1,2}$/.test(moves) && 'Enter a number from 0 to 60.' });
     await api.hosts.setBalancing({ movesPerHour: Number(moves) });
     loaded.reload();
     return 'Saved.';
   }
   return (
     <section class="card">
-      <h2>Balance</h2>
+      <h2>Load balancing</h2>
       {loaded.data?.moves.map(({ vm, to, gain }) => (
         <p class="muted">
-          Proposed: {vm} to {to} ({gain}).
+          Proposed migration: {vm} to {to} ({gain}).
         </p>
       ))}
       <Form form={form} action="Save limit" send={send}>
         <Field
-          label="Migrations in an hour"
-          hint="So many at most, to even out the hosts. 0 for none."
+          label="Maximum migrations per hour"
+          hint="Set to 0 to disable automatic balancing."
           {...form.field('moves')}
         />
       </Form>

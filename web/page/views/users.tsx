@@ -9,16 +9,16 @@ import { identify, me } from '../session';
 
 const ROLES = [
   [`${Role.OPERATOR}`, 'operator: creates and uses VMs'],
-  [`${Role.VIEWER}`, 'viewer: only looks'],
-  [`${Role.ADMIN}`, 'admin: may do everything'],
+  [`${Role.VIEWER}`, 'viewer: read-only access'],
+  [`${Role.ADMIN}`, 'admin: full access'],
 ] as const;
 
-const tooShort = (password: string) => password.length < 8 && 'Type at least 8 characters.';
+const tooShort = (password: string) => password.length < 8 && 'Enter at least 8 characters.';
 
 export function Users() {
   const loaded = useLoaded(() => api.users.listUsers({}));
   const remove = (name: string) =>
-    confirm(`Remove ${name}?`, 'All logins of this user end at once. The VMs stay.', 'Remove', () =>
+    confirm(`Remove ${name}?`, 'The user loses access immediately. Their VMs are kept.', 'Remove', () =>
       api.users.deleteUser({ name }).then(loaded.reload),
     );
   return (
@@ -32,16 +32,16 @@ export function Users() {
       <Table
         label="Users"
         items={loaded.data?.users}
-        empty="None yet. Add one for yourself, and log in with a password from then on."
+        empty="No users yet. Add a user to log in with a password."
         columns={{
           Name: ({ name }) => name,
           Role: ({ role }) => Role[role].toLowerCase(),
           VMs: ({ only }) => (only ? `${only.key}=${only.value}` : 'all'),
           Password: ({ hasPassword }) => (hasPassword ? 'set' : 'none'),
-          Until: ({ expiresAtMs }) => (expiresAtMs ? time(expiresAtMs) : 'removed'),
+          Expires: ({ expiresAtMs }) => (expiresAtMs ? time(expiresAtMs) : 'never'),
           Actions: ({ name }) => (
             <>
-              <button aria-label={`Password of ${name}`} onClick={() => open(<Password name={name} />)}>
+              <button aria-label={`Set password for ${name}`} onClick={() => open(<Password name={name} />)}>
                 Password…
               </button>{' '}
               <button aria-label={`Remove ${name}`} onClick={() => remove(name)}>
@@ -60,9 +60,9 @@ function NewUser({ done }: { done: () => void }) {
   async function send({ name, role, password, only }: typeof form.values) {
     const [, key, value] = only.trim().match(/^([^=]+)=(.+)$/) ?? [];
     Mistakes.check({
-      name: !name && 'Type a name.',
+      name: !name && 'Enter a name.',
       password: password && tooShort(password),
-      only: !!only && !key && 'Type a label, such as owner=bob.',
+      only: !!only && !key && 'Enter a label, such as owner=bob.',
     });
     const { invitation } = await api.users.createUser({
       name,
@@ -79,7 +79,7 @@ function NewUser({ done }: { done: () => void }) {
         ) : (
           password && <p>{name} can log in here with the password.</p>
         )}
-        <Copy label="For the command line. It is not shown again." text={`plasmavmc login ${invitation}`} />
+        <Copy label="CLI login command (shown only once)" text={`plasmavmc login ${invitation}`} />
         <button onClick={close}>Close</button>
       </Dialog>,
     );
@@ -91,10 +91,10 @@ function NewUser({ done }: { done: () => void }) {
       <Field
         label="Password"
         secret="new-password"
-        hint="For this page. Programs need none."
+        hint="Only required to log in to this page."
         {...form.field('password')}
       />
-      <Field label="Only VMs with the label" hint="Such as owner=bob. Empty for all VMs." {...form.field('only')} />
+      <Field label="Restrict to VMs with label" hint="For example, owner=bob. Leave empty for all VMs." {...form.field('only')} />
     </FormDialog>
   );
 }
@@ -107,14 +107,14 @@ export function Password({ name }: { name: string }) {
     await identify();
   }
   return (
-    <FormDialog title={`Password of ${name}`} form={form} action="Set" send={send}>
+    <FormDialog title={`Set password for ${name}`} form={form} action="Set" send={send}>
       {name === me.value?.name && me.value.hasPassword && (
-        <Field label="Present password" secret="current-password" {...form.field('current_password')} />
+        <Field label="Current password" secret="current-password" {...form.field('current_password')} />
       )}
       <Field
         label="New password"
         secret="new-password"
-        hint="Logins in other browsers end."
+        hint="Other browsers will be logged out."
         {...form.field('password')}
       />
     </FormDialog>

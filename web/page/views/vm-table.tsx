@@ -26,7 +26,7 @@ function toggle(id: string) {
 
 function Replica({ vm }: { vm: Vm }) {
   if (!vm.replication || !vm.powerOn) return null;
-  return <State of={vm.replication.inSync.length > 1 ? ['in sync', 'good'] : ['not in sync', 'warn']} />;
+  return <State of={vm.replication.inSync.length > 1 ? ['in sync', 'good'] : ['out of sync', 'warn']} />;
 }
 
 function problemOf(vm: Vm): string {
@@ -124,7 +124,7 @@ export function VmTable() {
             <td role="cell">
               <SelectAll />
             </td>
-            {['Name', 'State', 'Host', 'Address', 'CPUs', 'Memory', 'Replica', 'Note'].map((name) => (
+            {['Name', 'State', 'Host', 'Address', 'vCPUs', 'Memory', 'Replica', 'Note'].map((name) => (
               <th role="columnheader">{name}</th>
             ))}
           </tr>

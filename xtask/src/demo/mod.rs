@@ -158,7 +158,10 @@ fn play(checkout: &Checkout, servers: &mut Servers, interrupt: &Interrupt) -> Re
     println!("\n4. {} has power again.\n", vm.host);
     let started = servers.power_on(&vm.host)?;
     servers.await_alive(3)?;
-    tell(started, "it is back in the cluster, and the VM stays where it is");
+    tell(
+        started,
+        "it is back in the cluster, and the VM stays on the source host",
+    );
     await_guest(&cli, interrupt)?;
     tell(started, "two hosts have all data of the VM again");
     println!("\n{}\n", cli.0.call(&["vm", "list"])?);

@@ -110,7 +110,7 @@ async fn a_recovery_that_was_interrupted_is_completed_and_nothing_starts_before(
     let error = Node::start(options, metrics, tokio::runtime::Handle::current())
         .await
         .unwrap_err();
-    assert!(error.to_string().contains("by doing it again"), "{error}");
+    assert!(error.to_string().contains("run the recovery again"), "{error}");
     assert!(finish_begun(directory.path()).unwrap().is_some());
     assert!(finish_begun(directory.path()).unwrap().is_none());
     let node = resume(directory.path()).await;

@@ -82,7 +82,7 @@ impl Lab {
     async fn refuses(&self, member: usize) {
         let mut phase = self.node(member).phase();
         let refuses = phase.wait_for(|phase| match phase {
-            Phase::Down { problem } => problem.to_string().contains("seeded anew"),
+            Phase::Down { problem } => problem.to_string().contains("reseeded"),
             _ => false,
         });
         let refuses = tokio::time::timeout(PATIENCE, refuses).await;

@@ -71,7 +71,7 @@ fn write_temporary(
         return Err(SnapshotError::Damaged {
             path: path.to_owned(),
             reason: format!(
-                "the state has {count} rows that do not add up to its record of {}",
+                "the state does not match its metadata: {count} rows found, {} recorded",
                 meta.keys
             ),
         });
@@ -146,7 +146,7 @@ impl SnapshotReader {
         if magic != *MAGIC {
             return Err(SnapshotError::NotASnapshot { path: path.to_owned() });
         }
-        let header = reader.read_part()?.ok_or_else(|| reader.damaged("it has no header"))?;
+        let header = reader.read_part()?.ok_or_else(|| reader.damaged("missing header"))?;
         let header = proto::SnapshotHeader::decode(header).map_err(|error| reader.damaged(error))?;
         if header.format > FORMAT {
             return Err(SnapshotError::Newer {
@@ -154,7 +154,7 @@ impl SnapshotReader {
                 format: header.format,
             });
         }
-        reader.meta = header.meta.ok_or_else(|| reader.damaged("its header is empty"))?;
+        reader.meta = header.meta.ok_or_else(|| reader.damaged("empty header"))?;
         Ok(reader)
     }
 
@@ -189,17 +189,17 @@ impl SnapshotReader {
         let mut sum = [0; 32];
         self.inner.read_exact(&mut sum).map_err(|error| self.damaged(error))?;
         if sum[..] != expected[..] {
-            return Err(self.damaged("its checksum is wrong"));
+            return Err(self.damaged("checksum mismatch"));
         }
         if u64::from_be_bytes(count) != self.rows || self.meta.keys != self.rows {
-            return Err(self.damaged("it has another number of rows than it says"));
+            return Err(self.damaged("row count mismatch"));
         }
         if Digest::from_bytes(&self.meta.digest) != Some(self.digest) {
-            return Err(self.damaged("its rows do not add up to its digest"));
+            return Err(self.damaged("row digest mismatch"));
         }
         let mut rest = [0; 1];
         if self.inner.read(&mut rest).map_err(|error| self.damaged(error))? != 0 {
-            return Err(self.damaged("something follows its end"));
+            return Err(self.damaged("unexpected trailing data"));
         }
         self.finished = true;
         Ok(())

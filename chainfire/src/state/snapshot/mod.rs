@@ -29,7 +29,7 @@ const BACKUP_SUFFIX: &str = "backup";
 pub enum SnapshotError {
     #[error("{path}: {source}")]
     Io { path: PathBuf, source: io::Error },
-    #[error("{path} is not a snapshot of ChainFire")]
+    #[error("{path} is not a ChainFire snapshot")]
     NotASnapshot { path: PathBuf },
     #[error("{path} was written by a newer version (format {format}): upgrade to read it")]
     Newer { path: PathBuf, format: u32 },

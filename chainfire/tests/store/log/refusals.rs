@@ -71,7 +71,12 @@ async fn a_format_that_cannot_be_read_or_is_missing_is_refused() {
     }
     fs::remove_file(&format).unwrap();
     let error = site.open().unwrap_err();
-    assert!(error.to_string().contains("chunks but no FORMAT"), "{error}");
+    assert!(
+        error
+            .to_string()
+            .contains("chunks exist but the FORMAT file is missing"),
+        "{error}"
+    );
 }
 
 /// The evidence with which a log is refused as older than it was.
@@ -104,7 +109,7 @@ async fn a_log_restored_from_an_old_copy_is_refused() {
     let Rollback::Regressed { what, .. } = rollback(&site) else {
         panic!()
     };
-    assert_eq!(what, "its last entry");
+    assert_eq!(what, "the last entry");
 
     // No entry less, but a vote.
     fs::remove_dir_all(&site.root).unwrap();
@@ -116,7 +121,7 @@ async fn a_log_restored_from_an_old_copy_is_refused() {
     let Rollback::Regressed { what, .. } = rollback(&site) else {
         panic!()
     };
-    assert_eq!(what, "its vote");
+    assert_eq!(what, "the vote");
 }
 
 #[tokio::test]
@@ -130,7 +135,7 @@ async fn an_emptied_directory_is_not_taken_for_a_new_one() {
     assert!(matches!(
         rollback(&site),
         Rollback::Regressed {
-            what: "its last entry",
+            what: "the last entry",
             ..
         }
     ));

@@ -43,12 +43,12 @@ impl Run {
     pub(super) async fn script(&self, at: usize, script: &Script) -> Result<String, (Status, String)> {
         let silent = |status| (status, String::new());
         self.agent_answers(at, script).await.map_err(silent)?;
-        let mut failed = (self.refusal(script, "has not run"), String::new());
+        let mut failed = (self.refusal(script, "did not run"), String::new());
         for attempt in 1..=script.tries {
             if attempt > 1 {
                 sleep(TRY_AGAIN).await;
             }
-            let text = format!("runs, try {attempt} of {}", script.tries);
+            let text = format!("running, attempt {attempt} of {}", script.tries);
             self.progress.tell(at, State::Running, text);
             match self.attempt(script, attempt).await {
                 Ok(text) => {
@@ -58,8 +58,8 @@ impl Run {
                 // It must not run twice at the same time.
                 Err((status, _)) if error_of(&status).reason == "PROGRAM_STILL_RUNS" => {
                     let message = format!(
-                        "script {} has not ended within {} s, and may still run in the guest. Its output is in {} \
-                         there; `timeout_s` gives it more time",
+                        "script {} timed out after {} s and might still be running. Its output is \
+                         in {} in the guest; increase `timeout_s` to allow more time",
                         script.name,
                         script.timeout_s,
                         log_of(script)
@@ -86,12 +86,12 @@ impl Run {
                 .map_err(silent)?
                 .has_succeeded
         {
-            return Ok(if attempt == 1 { "not needed: check succeeds" } else { "" });
+            return Ok(if attempt == 1 { "not needed: check passed" } else { "" });
         }
         let log = log_of(script);
         let ran = self.run(script, &script.run, Some(log.clone())).await.map_err(silent)?;
         if !ran.has_succeeded {
-            let what = format!("has failed; its output is in {log} there");
+            let what = format!("failed; its output is in {log} in the guest");
             return Err((self.refusal(script, &what), ran.output));
         }
         if !has_check {
@@ -102,7 +102,7 @@ impl Run {
             true => Ok(""),
             false => {
                 let output = [ran.output, check.output].join("\n").trim().to_owned();
-                Err((self.refusal(script, "has run, but its check fails"), output))
+                Err((self.refusal(script, "ran, but its check failed"), output))
             }
         }
     }
@@ -125,8 +125,8 @@ impl Run {
         loop {
             let (name, is_off, since_ms) = self.backend.cache.read(|view| running_since(view, script));
             if is_off {
-                let remedy = format!("start VM {name}, and apply this again");
-                return Err(refused("VM_NOT_RUNNING", format!("VM {name} is off: {remedy}")));
+                let remedy = format!("start VM {name} and apply again");
+                return Err(refused("VM_NOT_RUNNING", format!("VM {name} is stopped: {remedy}")));
             }
             let left = since_ms.map_or(AGENT_WITHIN, |since_ms| {
                 let ran = Duration::from_millis(wall_ms().saturating_sub(since_ms));
@@ -146,11 +146,11 @@ impl Run {
             if Instant::now() >= until {
                 let minutes = AGENT_WITHIN.as_secs() / 60;
                 let why = status.message();
-                let message = format!("the guest agent of VM {name} has not answered within {minutes} minutes: {why}");
+                let message = format!("the guest agent of VM {name} did not respond within {minutes} minutes: {why}");
                 return Err(refused("AGENT_SILENT", message));
             }
             self.progress
-                .tell(at, State::Running, format!("waits for the guest agent of VM {name}"));
+                .tell(at, State::Running, format!("waiting for the guest agent of VM {name}"));
             sleep(ASK_AGAIN).await;
         }
     }

@@ -180,12 +180,12 @@ impl Run {
         let until = Instant::now() + NEEDED_WITHIN;
         while let Some(waits) = self.backend.cache.read(|view| boot::waits_for(view, vm, wall_ms())) {
             if Instant::now() >= until {
-                let message = format!("it was not restarted, because its next start {waits}");
+                let message = format!("the VM was not restarted because its next start is {waits}");
                 let (code, reason) = (Code::FailedPrecondition, "DEPENDENCY_NOT_READY");
                 return Err(ApiError::Guest { code, reason, message }.into());
             }
             self.progress
-                .tell(at, State::Running, format!("runs on; its restart {waits}"));
+                .tell(at, State::Running, format!("still running; its restart is {waits}"));
             sleep(TRY_AGAIN).await;
         }
         Ok(())

@@ -119,11 +119,11 @@ impl<'a> Planning<'a> {
         let (needs, reason) = match (keeps_disks, record.spec().own_volumes().is_empty()) {
             (true, _) if self.planner.scope.is_limited() => (
                 "delete_disks",
-                "it is no longer declared, and only users who see all VMs can keep its disks",
+                "no longer declared; only users with access to all VMs can keep its disks",
             ),
-            (true, _) => ("", "it is no longer declared; its disks are kept"),
-            (false, false) => ("", "it is no longer declared; its disks are deleted"),
-            (false, true) => ("", "it is no longer declared"),
+            (true, _) => ("", "no longer declared; its disks are kept"),
+            (false, false) => ("", "no longer declared; its disks are deleted"),
+            (false, true) => ("", "no longer declared"),
         };
         let change = PlannedChange {
             reason: reason.to_owned(),
@@ -159,8 +159,8 @@ impl<'a> Planning<'a> {
                     continue;
                 };
                 let problem = format!(
-                    "names VM {}, which is no longer declared, so that --prune would delete it, although VM {} refers \
-                     to it: declare it, or remove this reference",
+                    "refers to VM {}, which is no longer declared and would be deleted by \
+                     --prune: declare it, or remove this reference from VM {}",
                     self.draft.vm_name(old),
                     vm.name
                 );
@@ -182,7 +182,7 @@ impl<'a> Planning<'a> {
                 if let Some(old) = named.parse::<VmId>().ok().filter(|old| gone.contains(old)) {
                     let (old, name) = (self.draft.vm_name(old), &spec.name);
                     self.notes
-                        .push(format!("VM {name} refers to VM {old}, which is deleted: {field}"));
+                        .push(format!("VM {name} refers to VM {old}, which will be deleted: {field}"));
                 }
             }
         }

@@ -143,7 +143,7 @@ impl Plan {
 fn missing(field: &str) -> ApiError {
     ApiError::Field {
         field: field.to_owned(),
-        problem: "is missing".to_owned(),
+        problem: "is required".to_owned(),
     }
 }
 
@@ -262,7 +262,7 @@ fn shown(kind: &str, name: impl ToString, action: Action) -> PlannedChange {
 fn other_image(known: &Image, wanted: &PullImageRequest) -> Option<&'static str> {
     let user = known.user.as_ref().map_or("", |user| user.as_str());
     if !wanted.url.is_empty() && wanted.url != known.source {
-        Some(", which is another address")
+        Some(", because its URL has changed")
     } else if !known.source.contains("://") {
         None
     } else if !wanted.sha256.is_empty() && !wanted.sha256.eq_ignore_ascii_case(&known.published) {
@@ -417,8 +417,9 @@ impl Planning<'_> {
             return Err(ApiError::Field {
                 field: "name".to_owned(),
                 problem: format!(
-                    "is {name}, and this network exists with other settings, of which only the bridges can change. \
-                     Declare it as it is, or choose another name"
+                    "is {name}, but this network already exists with different settings, and only \
+                     its bridges can be changed. Declare its current settings, or choose another \
+                     name"
                 ),
             });
         };

@@ -19,7 +19,7 @@ impl Planning<'_> {
     pub(super) fn scripts(&mut self, vm: &Vm<'_>) {
         let field = |at: usize, part: &str| format!("{}.scripts[{at}].{part}", vm.field);
         if vm.request.agent() == api::AgentPolicy::None && !vm.scripts.is_empty() {
-            let problem = "needs the guest agent, and the VM has `agent: none`";
+            let problem = "requires the guest agent, but the VM has `agent: none`";
             self.checks.refuse(field(0, "run"), problem);
         }
         let names = vm.scripts.iter().map(|script| &script.name);
@@ -37,7 +37,7 @@ impl Planning<'_> {
                 continue;
             };
             if script.run.is_empty() {
-                self.checks.refuse(field(at, "run"), "is missing: say what to run");
+                self.checks.refuse(field(at, "run"), "is required");
             }
             let (tries, timeout) = (field(at, "tries"), field(at, "timeout_s"));
             self.checks.require_range(tries, script.tries, 0..=MOST_TRIES);
@@ -50,7 +50,7 @@ impl Planning<'_> {
             let or_usual = |number, usual| if number == 0 { usual } else { number };
             let reason = match due {
                 Due::First => "",
-                Due::Changed => "it has changed since it succeeded",
+                Due::Changed => "changed since its last successful run",
             };
             let change = PlannedChange {
                 reason: reason.to_owned(),

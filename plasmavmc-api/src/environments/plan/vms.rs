@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
 
 use plasmavmc_core::addresses::moved_cards;
-use plasmavmc_core::conditions::{COUNTS_LATER, NEXT_START};
+use plasmavmc_core::conditions::NEXT_START;
 use plasmavmc_core::devices::Difference;
 use plasmavmc_core::environments::{failed_start, in_order};
 use plasmavmc_core::exposed;
@@ -208,8 +208,8 @@ impl Planning<'_> {
             if declared.iter().all(|vm| vm.id != owner) && self.has_created(owner) {
                 let name = self.draft.vm_name(owner);
                 let problem = format!(
-                    "is {port}, which VM {name} has until it is deleted, and that happens last. Take the port from it \
-                     first"
+                    "is {port}, which is in use by VM {name} until that VM is deleted in the last \
+                     step. Remove the port from that VM first"
                 );
                 self.checks
                     .refuse(format!("{}.exposed_ports[{at}].port", vm.field), problem);
@@ -264,17 +264,17 @@ impl Planning<'_> {
                 let names: Vec<&str> = circle.iter().map(|at| vms[*at].name.as_str()).collect();
                 ApiError::Field {
                     field: "vms".to_owned(),
-                    problem: format!("{what} in a circle: {}. {remedy}", names.join(" -> ")),
+                    problem: format!("{what} in a cycle: {}. {remedy}", names.join(" -> ")),
                 }
             })
         };
-        let remedy = "Leave out one of these references; of two VMs that are to be apart or together, only one has to \
-                      say so";
+        let remedy = "Remove one of these references; an affinity or anti-affinity rule is only needed on \
+             one of the two VMs";
         ordered(&needs, "refer to each other", remedy)?;
         for (needs, vm) in needs.iter_mut().zip(&*vms) {
             needs.extend(self.givers(&vm.request).filter_map(|name| Some(places.get(name)?.0)));
         }
-        let remedy = "Apply the files without the port that moves first, and then with it";
+        let remedy = "First apply the files without the reassigned port, then add it and apply again";
         ordered(&needs, "wait for each other's exposed ports", remedy)
     }
 
@@ -372,7 +372,8 @@ impl Planning<'_> {
             return Turn {
                 power: Power::OffMeanwhile,
                 reason: format!(
-                    "{cards} can only change while the VM is off: it is stopped, changed and started again"
+                    "{cards} cannot be changed while the VM is running: the VM will be stopped, \
+                     updated and started again"
                 ),
                 needs: if is_allowed { "" } else { "restart" },
                 at_next_start,
@@ -396,9 +397,9 @@ impl Planning<'_> {
         }
         // If the same fields change again, the plan shows them.
         if let Some(waits) = waits.filter(|_| at_next_start.is_empty()) {
-            let fields = waits.strip_prefix(COUNTS_LATER).unwrap_or(&waits);
+            let fields = waits.split_once(": ").map_or(waits.as_str(), |(_, fields)| fields);
             self.notes.push(format!(
-                "VM {} has changes that wait for its next start: {fields}; add --restart",
+                "VM {} has pending changes: {fields}; add --restart to apply them",
                 vm.name
             ));
         }
@@ -417,8 +418,8 @@ impl Planning<'_> {
         if is_changed && !self.has_created(vm.id) {
             self.refuse_takeover(old, &update.spec)?;
             self.notes.push(format!(
-                "VM {0} was not created by this environment. It loses what the files leave out: export the VM to \
-                 see all that it has",
+                "VM {0} was not created by this environment. Settings that the files omit will be \
+                 lost: export the VM to see its full configuration",
                 vm.name
             ));
         }
@@ -473,8 +474,9 @@ impl Planning<'_> {
                 return Err(ApiError::Field {
                     field: "name".to_owned(),
                     problem: format!(
-                        "is {}, which is a VM of user {name}. Choose another name, or declare its label \
-                         {key}={value}. To take over this VM with its disks, remove that label from it first",
+                        "is {}, which belongs to user {name}. Choose another name, or declare its \
+                         label {key}={value}. To take over this VM with its disks, remove that \
+                         label from it first",
                         old.name
                     ),
                 });
@@ -498,11 +500,11 @@ impl Planning<'_> {
     fn hidden_change(&self, old: &VmSpec, new: &VmSpec) -> String {
         let known = old.referenced_vms();
         let remade = new.referenced_vms().into_iter().filter(|vm| !known.contains(vm));
-        let remade = remade.map(|vm| format!("it refers to VM {}, which is created again", self.draft.vm_name(vm)));
-        let password = (secret_of(old) != secret_of(new)).then(|| "it gets another password".to_owned());
+        let remade = remade.map(|vm| format!("refers to VM {}, which will be recreated", self.draft.vm_name(vm)));
+        let password = (secret_of(old) != secret_of(new)).then(|| "the password changes".to_owned());
         let reasons: Vec<String> = password.into_iter().chain(remade).collect();
         match reasons.is_empty() {
-            true => "the cluster chooses some of its values again".to_owned(),
+            true => "some automatically assigned values are reassigned".to_owned(),
             false => reasons.join("; "),
         }
     }
@@ -514,7 +516,7 @@ impl Planning<'_> {
             return Err(ApiError::Field {
                 field: "name".to_owned(),
                 problem: format!(
-                    "is {}, which would have to be deleted and created again: {reason}. {protected}",
+                    "is {}, which would have to be deleted and recreated: {reason}. {protected}",
                     vm.name
                 ),
             });
@@ -652,8 +654,8 @@ fn left_disks(view: &ClusterView, spec: &VmSpec) -> String {
         return String::new();
     }
     format!(
-        "it gets new, empty disks, or new copies of images. To get back the disks of the deleted VM {}, add \
-         `kept_from: {old}` in {}",
+        "the VM gets new disks, empty or created from images. To reuse the disks of the deleted \
+         VM {}, add `kept_from: {old}` in {}",
         spec.name,
         disks.join(" and ")
     )
@@ -672,7 +674,8 @@ fn left_volumes(old: &VmSpec, new: &VmSpec) -> String {
     match lost.is_empty() {
         true => String::new(),
         false => format!(
-            "the VM loses the volumes that are now its disks {}: they stay in their pools, with their content",
+            "the current volumes of disks {} will be detached: they remain in their pools with \
+             their data",
             lost.join(", ")
         ),
     }

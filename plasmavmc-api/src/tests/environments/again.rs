@@ -69,7 +69,7 @@ async fn a_running_vm_is_stopped_for_another_address_only_if_allowed() {
     let mut request = shop([web("blue", "10.90.1.20")]);
     assert_eq!(plan(backend, &request).await.unwrap().changes[0].needs, "restart");
     let refused = begun(backend, &Arc::default(), &request).await.map(drop);
-    let why = "nics.net0 can only change while the VM is off";
+    let why = "nics.net0 cannot be changed while the VM is running";
     check(refused, Code::FailedPrecondition, "CHANGE_NEEDS_FLAG", why);
     request.restart = true;
     let shown = plan(backend, &request).await.unwrap().changes.remove(0);
@@ -117,7 +117,7 @@ async fn a_vm_that_a_declared_one_refers_to_is_not_pruned() {
         refused,
         Code::InvalidArgument,
         "INVALID_ARGUMENT",
-        "although VM web refers",
+        "remove this reference from VM web",
     );
 
     let mut rest = shop([off("db")]);
@@ -131,7 +131,7 @@ async fn a_vm_that_a_declared_one_refers_to_is_not_pruned() {
     assert_eq!(words(&shown), ["delete vm old", "delete network blue"]);
     assert_eq!(
         shown.notes,
-        ["VM outside refers to VM old, which is deleted: depends_on[0].vm"]
+        ["VM outside refers to VM old, which will be deleted: depends_on[0].vm"]
     );
 }
 
@@ -143,14 +143,14 @@ async fn a_vm_that_waits_for_its_next_start_is_mentioned() {
     done(backend, &request).await;
     let waits = Condition {
         name: ShortName::new(NEXT_START).unwrap(),
-        text: "counts from its next start: memory_mb".to_owned(),
+        text: "restart to apply: memory_mb".to_owned(),
     };
     reported(&cluster, only_vm(&cluster), |fields| fields.conditions.push(waits)).await;
     let shown = plan(backend, &request).await.unwrap();
     assert_eq!(words(&shown), Vec::<String>::new());
     assert_eq!(
         shown.notes,
-        ["VM web has changes that wait for its next start: memory_mb; add --restart"]
+        ["VM web has pending changes: memory_mb; add --restart to apply them"]
     );
     request.restart = true;
     let shown = plan(backend, &request).await.unwrap();
@@ -258,7 +258,7 @@ async fn an_exposed_port_moves_to_another_vm_but_never_to_two() {
     done(backend, &declared(&[("a", &[81]), ("b", &[80])])).await;
     for (vms, why) in [
         ([("a", &[80][..]), ("b", &[81])], "wait for each other's exposed ports"),
-        ([("a", &[82]), ("b", &[82])], "is 82, which VM a has"),
+        ([("a", &[82]), ("b", &[82])], "is 82, which is already used by VM a"),
     ] {
         let refused = plan(backend, &declared(&vms)).await;
         check(refused, Code::InvalidArgument, "INVALID_ARGUMENT", why);
@@ -268,7 +268,7 @@ async fn an_exposed_port_moves_to_another_vm_but_never_to_two() {
         renamed,
         Code::InvalidArgument,
         "INVALID_ARGUMENT",
-        "Take the port from it first",
+        "Remove the port from that VM first",
     );
     let moved = declared(&[("new", &[81]), ("a", &[80]), ("b", &[])]);
     assert_eq!(
@@ -294,7 +294,7 @@ async fn a_vm_is_not_stopped_for_a_restart_that_would_have_to_wait() {
         ..shop([small("db"), web])
     };
     let failure = applied(backend, &Arc::default(), &request).await.end.unwrap_err();
-    let why = "not restarted, because its next start waits for the agent of VM db";
+    let why = "not restarted because its next start is waiting for the guest agent of VM db";
     assert!(failure.message().contains(why), "{failure}");
     let is_restart = |kind| matches!(kind, OperationKind::Restart { .. });
     let has_restarted = |view: &ClusterView| view.operations.values().any(|known| known.value.is(is_restart));

@@ -213,7 +213,7 @@ async fn a_field_of_a_network_stays_and_its_change_is_carried_out_or_refused() {
             assert_eq!(done(backend, &second).await, [""; 0], "{field}");
         } else {
             let refused = begun(backend, &Arc::default(), &second).await.map(drop);
-            assert!(refused.unwrap_err().to_string().contains("only the bridges"), "{field}");
+            assert!(refused.unwrap_err().to_string().contains("only its bridges"), "{field}");
             assert!(cluster.cache.read(written) == before, "{field}");
         }
     }
@@ -254,7 +254,7 @@ async fn an_image_is_pulled_again_if_a_field_says_that_it_is_another_one() {
         let (changed_text, left_out_text, expected) = match field.as_str() {
             // They say which image is meant, and how it is pulled.
             "name" | "format" | "pool" | "replace" => continue,
-            "url" => (&mut changed.url, &mut left_out.url, "another address"),
+            "url" => (&mut changed.url, &mut left_out.url, "URL has changed"),
             "sha256" => (&mut changed.sha256, &mut left_out.sha256, "checksum has changed"),
             "user" => (&mut changed.user, &mut left_out.user, "user has changed"),
             _ => panic!("field {field} has no sample"),

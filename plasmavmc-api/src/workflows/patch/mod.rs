@@ -67,7 +67,7 @@ impl Guest<'_> {
                         return Ok(reason);
                     }
                     if !self.inspect(patience).await?.0.has_packages {
-                        return Ok("has no apt or dnf with systemd".to_owned());
+                        return Ok("not supported: requires systemd and apt or dnf".to_owned());
                     }
                     self.work("refresh", "refreshing the package lists").await?;
                 }
@@ -75,7 +75,7 @@ impl Guest<'_> {
                     remark = self.snapshot().await?;
                     self.work(
                         "upgrade",
-                        &format!("installing updates of {} packages", self.patch.progress.updates),
+                        &format!("installing updates for {} packages", self.patch.progress.updates),
                     )
                     .await?;
                 }
@@ -155,7 +155,10 @@ impl Guest<'_> {
                 Work::Running => Ok(Err(step.to_owned())),
                 Work::Failed(why) => Err(failed(
                     "PATCH_FAILED",
-                    format!("the {part} of the packages failed (see /var/log/plasmavmc-patch.log in the guest): {why}"),
+                    format!(
+                        "package {part} failed (see /var/log/plasmavmc-patch.log in the guest): \
+                         {why}"
+                    ),
                 )),
             }
         };
@@ -212,7 +215,7 @@ impl Guest<'_> {
             });
             match begun.await {
                 Err(ApiError::Rejected(rejection)) if rejection.reason == "NO_DISKS" => {
-                    return Ok("no snapshot: it has no disk".to_owned());
+                    return Ok("no snapshot: the VM has no disks".to_owned());
                 }
                 begun => begun?,
             }
@@ -240,7 +243,7 @@ fn illness(health: &GuestHealth) -> Option<String> {
     let said = [part.problem.as_str(), part.remedy.as_str()];
     let said: Vec<&str> = said.into_iter().filter(|text| !text.is_empty()).collect();
     Some(format!(
-        "the part {:?} of the guest is not in order: {}",
+        "guest component {:?} is unhealthy: {}",
         part.name,
         said.join("; ")
     ))

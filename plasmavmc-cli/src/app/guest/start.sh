@@ -22,7 +22,7 @@ clamp='FORWARD -p tcp --tcp-flags SYN,RST SYN -j TCPMSS --clamp-mss-to-pmtu'
 # shellcheck disable=SC2086 # These are several words.
 iptables -t mangle -C $clamp 2>/dev/null || iptables -t mangle -A $clamp
 
-# Docker leaves containers without a restart policy off when the VM starts again.
+# Docker leaves containers without a restart policy off when the VM is restarting.
 cat >"/etc/systemd/system/app-$name.service" <<END
 [Unit]
 Description=Containers of $name

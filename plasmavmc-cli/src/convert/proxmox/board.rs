@@ -7,7 +7,7 @@ use super::super::environment::Vm;
 use super::text::{Config, is_on};
 use crate::parse::show_size_mb;
 
-const BEST_PROCESSOR: &str = "the VM gets the best processor that its host can offer";
+const BEST_PROCESSOR: &str = "the best CPU model available on the host is used";
 
 pub fn processors(vm: &mut Vm, config: &mut Config) -> Result<(), Problem> {
     let sockets = config.take_number("sockets", 1)?.max(1);
@@ -19,7 +19,7 @@ pub fn processors(vm: &mut Vm, config: &mut Config) -> Result<(), Problem> {
     if vcpus != all {
         vm.lose(
             &format!("vcpus: {vcpus}"),
-            &format!("the VM has {vcpus}, and not {all} of which some are off"),
+            &format!("offline vCPUs are not supported; the VM has {vcpus} instead of {all}"),
         );
     }
     vm.set("vcpus", vcpus);
@@ -40,7 +40,7 @@ pub fn processors(vm: &mut Vm, config: &mut Config) -> Result<(), Problem> {
         _ => vm.add("cpu", "model", model),
     }
     for (key, value) in cpu.rest() {
-        vm.lose(&format!("cpu: {key}={value}"), "has no counterpart");
+        vm.lose(&format!("cpu: {key}={value}"), "not supported");
     }
     Ok(())
 }
@@ -52,13 +52,16 @@ pub fn memory(vm: &mut Vm, config: &mut Config) -> Result<(), Problem> {
         .and_then(|setting| setting.properties("current").take("current"));
     let memory_mb = match (&given, current.map(|text| text.parse::<u64>())) {
         (_, Some(Ok(mb))) => mb,
-        (Some(setting), _) => return Err(setting.wrong("is no number of MiB")),
+        (Some(setting), _) => return Err(setting.wrong("must be a number of MiB")),
         (None, _) => 512,
     };
     vm.set("memory_mb", show_size_mb(memory_mb));
     match config.take_number("balloon", memory_mb)? {
         0 => vm.set("balloon", false),
-        least if least < memory_mb => vm.lose(&format!("balloon: {least}"), "the VM always has all of its memory"),
+        least if least < memory_mb => vm.lose(
+            &format!("balloon: {least}"),
+            "the VM's memory is always fully allocated",
+        ),
         _ => {}
     }
     Ok(())
@@ -73,11 +76,11 @@ pub fn firmware(vm: &mut Vm, config: &mut Config) {
         if !matches!(kind.as_str(), "q35" | "pc" | "") {
             vm.lose(
                 &format!("machine: {kind}"),
-                "the VM gets the newest version that its host has",
+                "the latest version available on the host is used",
             );
         }
         for (key, value) in properties.rest() {
-            vm.lose(&format!("machine: {key}={value}"), "has no counterpart");
+            vm.lose(&format!("machine: {key}={value}"), "not supported");
         }
     }
     if !is_q35 {
@@ -98,19 +101,20 @@ pub fn firmware(vm: &mut Vm, config: &mut Config) {
         if is_secure && !is_q35 {
             vm.lose(
                 "efidisk0: pre-enrolled-keys=1",
-                "Secure Boot needs `machine: q35`, so it is off",
+                "Secure Boot is disabled because it requires `machine: q35`",
             );
         }
         vm.lose(
             "efidisk0",
-            "the boot entries of UEFI are new; if the guest does not boot, start its boot loader in `vm screen`",
+            "UEFI boot entries are reset; if the guest does not boot, start its boot loader in \
+             `vm screen`",
         );
     }
     if config.take("tpmstate0").is_some() {
         vm.set("tpm", true);
         vm.lose(
             "tpmstate0",
-            "the TPM is new and empty; have the recovery keys of encrypted disks ready",
+            "the TPM state is not copied; have the recovery keys for encrypted disks ready",
         );
     }
 }
@@ -154,14 +158,14 @@ pub fn screen(vm: &mut Vm, config: &mut Config) {
         if kind == "none" || kind.starts_with("serial") {
             vm.set("display", "none");
         } else if kind != "std" {
-            vm.lose(&format!("vga: {}", setting.value), "the VM has a standard screen");
+            vm.lose(&format!("vga: {}", setting.value), "replaced by a standard display");
         }
     }
     for setting in config.take_numbered("serial") {
         if setting.value != "socket" || setting.key != "serial0" {
             vm.lose(
                 &format!("{}: {}", setting.key, setting.value),
-                "a VM has one serial port: `vm console` shows it",
+                "only one serial port is supported; open it with `vm console`",
             );
         }
     }
@@ -174,7 +178,7 @@ pub fn screen(vm: &mut Vm, config: &mut Config) {
         {
             vm.lose(
                 &format!("watchdog: {}", setting.value),
-                "a guest that hangs is paused, until `vm reset`",
+                "a hung guest is paused until `vm reset`",
             );
         }
     }

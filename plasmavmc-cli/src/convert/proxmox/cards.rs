@@ -54,7 +54,7 @@ fn card(environment: &mut Environment, vm: &mut Vm, setting: &Setting) -> Result
     }
     let number = |key: &str, text: Option<String>| match text {
         None => Ok(0),
-        Some(text) => rounded_up(&text).ok_or_else(|| setting.wrong(format!("has {key}={text}, which is no number"))),
+        Some(text) => rounded_up(&text).ok_or_else(|| setting.wrong(format!("has {key}={text}; expected a number"))),
     };
     let bridge = given.take("bridge");
     let vlan = number("tag", given.take("tag"))?;
@@ -74,15 +74,14 @@ fn card(environment: &mut Environment, vm: &mut Vm, setting: &Setting) -> Result
         set("queues", queues.into());
     }
     if !["virtio", "e1000", "e1000-82540em"].contains(&model.as_str()) {
-        vm.lose(&format!("{name}: {model}"), "the card is an e1000");
+        vm.lose(&format!("{name}: {model}"), "replaced by an e1000 network card");
     }
     if given.take("firewall").is_some_and(|firewall| is_on(&firewall)) {
-        let why =
-            "the rules of the firewall are not read; `allowed_ports` names the ports at which others reach the VM";
+        let why = "firewall rules are not converted; list the allowed inbound ports in `allowed_ports`";
         vm.lose(&format!("{name}: firewall=1"), why);
     }
     for (key, value) in given.rest() {
-        vm.lose(&format!("{name}: {key}={value}"), "has no counterpart");
+        vm.lose(&format!("{name}: {key}={value}"), "not supported");
     }
     Ok(card)
 }

@@ -59,7 +59,8 @@ pub fn add(environment: &Environment, vm: &mut Vm, config: &mut Config) -> Resul
     }
     let has_scsi = vm.names("disks").iter().any(|disk| disk.starts_with("scsi"));
     if has_scsi && !controller.starts_with("virtio") {
-        let why = "the SCSI controller is a virtio one; install its driver in the guest before you move it";
+        let why = "replaced by a virtio SCSI controller; install the driver in the guest before \
+             importing";
         vm.lose(&format!("scsihw: {controller}"), why);
     }
     Ok(())
@@ -68,7 +69,8 @@ pub fn add(environment: &Environment, vm: &mut Vm, config: &mut Config) -> Resul
 fn add_cdrom(vm: &mut Vm, name: &str, file: &str) {
     vm.add("cdroms", name, Mapping::new());
     if file.split(',').next() != Some("none") {
-        let why = "the drive is empty; `plasmavmc image import FILE.iso` brings a disc, and `iso: FILE` inserts it";
+        let why = "the drive is empty; import the ISO with `plasmavmc image import FILE.iso` and insert \
+             it with `iso: FILE`";
         vm.lose(&format!("{name}: {file}"), why);
     }
 }
@@ -91,7 +93,7 @@ fn add_disk(
         set("format", "raw".into());
         vm.lose(
             &format!("{name}: {file}"),
-            "only a host that has this device, and opens it to VMs, can run the VM",
+            "the VM can run only on a host that has this device and allows VMs to use it",
         );
     } else {
         let image = environment.image_name(&vm.name, name);
@@ -100,7 +102,7 @@ fn add_disk(
     }
     if let Some(size) = drive.take("size") {
         let size_mb = size_mb(&size)
-            .ok_or_else(|| setting.wrong(format!("has the size {size:?}, which is not of the form 32G")))?;
+            .ok_or_else(|| setting.wrong(format!("has an invalid size {size:?}; expected a size such as 32G")))?;
         set("size_mb", show_size_mb(size_mb).into());
     }
     if bus != "virtio_blk" {
@@ -126,7 +128,7 @@ fn add_disk(
     for (theirs, ours) in [("iops", "iops"), ("mbps", "bandwidth_mb")] {
         if let Some(limit) = drive.take(theirs) {
             let number =
-                rounded_up(&limit).ok_or_else(|| setting.wrong(format!("has {theirs}={limit}, which is no number")))?;
+                rounded_up(&limit).ok_or_else(|| setting.wrong(format!("has {theirs}={limit}; expected a number")))?;
             set(ours, number.into());
         }
     }
@@ -146,7 +148,7 @@ fn lose_rest(vm: &mut Vm, name: &str, drive: Properties) {
         if UNNEEDED.contains(&key.as_str()) {
             vm.unneeded.push(format!("{name}.{key}"));
         } else {
-            vm.lose(&format!("{name}: {key}={value}"), "has no counterpart");
+            vm.lose(&format!("{name}: {key}={value}"), "not supported");
         }
     }
 }
@@ -160,7 +162,9 @@ fn commands(volume: &str, image: &str) -> Vec<String> {
     let format = format.unwrap_or("raw");
     let volume = quoted_if_needed(volume);
     vec![
-        "Its content: with the VM off, on its Proxmox host, and then where you use plasmavmc:".to_owned(),
+        "To copy this disk, stop the VM, convert the disk on the Proxmox host, then import the \
+         file:"
+            .to_owned(),
         format!("  qemu-img convert -p -f {format} -O qcow2 \"$(pvesm path {volume})\" {image}.qcow2"),
         format!("  plasmavmc image import {image}.qcow2"),
     ]

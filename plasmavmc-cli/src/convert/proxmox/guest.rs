@@ -11,7 +11,7 @@ use crate::fields::{Mapping, Node};
 pub fn set_up(vm: &mut Vm, config: &mut Config) {
     let is_template = config.take("template").is_some_and(|setting| setting.is_on());
     if let Some(setting) = config.take("ostype").filter(|setting| setting.value.starts_with('w')) {
-        let why = "Windows has not been tried here; install the virtio drivers before you move it";
+        let why = "Windows guests are untested; install the virtio drivers before importing";
         vm.lose(&format!("ostype: {}", setting.value), why);
     }
     let settings = settings(vm, config);
@@ -19,23 +19,23 @@ pub fn set_up(vm: &mut Vm, config: &mut Config) {
         vm.set("powered_off", true);
         vm.lose(
             "template: 1",
-            "the VM stays off; new VMs can name the image of its disk, or use `vm clone`",
+            "the VM stays stopped; create new VMs from its disk image, or use `vm clone`",
         );
         vm.set("cloud_init", settings);
     } else {
         // Without this, `apply` has every guest set up that is made from an image.
         vm.set("cloud_init", Node::Null);
         if !settings.is_empty() {
-            let why = "cloud-init has set up this guest already. To do it again, with new SSH host keys, replace \
-                       `cloud_init: null` by:";
+            let why = "cloud-init has already configured this guest. To run it again, with new SSH host \
+                 keys, replace `cloud_init: null` with:";
             vm.comments.push(why.to_owned());
             let lines = entry("cloud_init", &Node::Mapping(settings));
             vm.comments.extend(lines.lines().map(|line| format!("  {line}")));
         }
     }
     let addresses = match is_template {
-        true => "the router gives addresses, or in a private network the cluster",
-        false => "stays as it is set in the guest",
+        true => "addresses are assigned by your router, or by the cluster in a private network",
+        false => "the guest keeps its current setting",
     };
     let mut others = config.take_numbered("ipconfig");
     // Only fixed addresses have the length of a prefix.
@@ -49,7 +49,7 @@ pub fn set_up(vm: &mut Vm, config: &mut Config) {
         vm.lose(&format!("{}: {}", setting.key, setting.value), addresses);
     }
     if let Some(setting) = config.take("cicustom") {
-        let why = "the text of its user-data can be in `cloud_init`, as `user_data: !file NAME`";
+        let why = "add the user-data to `cloud_init` as `user_data: !file NAME`";
         vm.lose(&format!("cicustom: {}", setting.value), why);
     }
     for key in ["citype", "ciupgrade"] {
@@ -89,7 +89,7 @@ fn settings(vm: &mut Vm, config: &mut Config) -> Mapping {
             }
             Err(_) => vm.lose(
                 "cipassword",
-                "is not hashed; `openssl passwd -6` prints a text for `password_hash`",
+                "is not hashed; generate a `password_hash` with `openssl passwd -6`",
             ),
         }
     }

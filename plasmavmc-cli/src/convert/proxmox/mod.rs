@@ -40,25 +40,25 @@ const UNNEEDED: &[&str] = &[
     "vmgenid",
     "vmstatestorage",
 ];
-const DEVICE_OF_HOST: &str = "VMs cannot use devices of their host";
+const DEVICE_OF_HOST: &str = "host device passthrough is not supported";
 /// Why other settings have no counterpart, by their key without a number.
 const REASONS: &[(&str, &str)] = &[
-    ("args", "VMs take no arguments for QEMU"),
-    ("audio", "VMs have no sound card"),
-    ("hookscript", "there are no hook scripts"),
+    ("args", "custom QEMU arguments are not supported"),
+    ("audio", "sound cards are not supported"),
+    ("hookscript", "hook scripts are not supported"),
     ("hostpci", DEVICE_OF_HOST),
-    ("localtime", "the clock of the VM starts with UTC"),
+    ("localtime", "the VM's hardware clock uses UTC"),
     ("parallel", DEVICE_OF_HOST),
-    ("unused", "the VM does not use this disk, so it is left out"),
+    ("unused", "unused disk skipped"),
     ("usb", DEVICE_OF_HOST),
-    ("virtiofs", "VMs cannot share directories with their host"),
+    ("virtiofs", "sharing host directories is not supported"),
 ];
 
 /// Adds the VM of one file.
 pub fn add(environment: &mut Environment, file: &str, text: &str) -> Result<(), Problem> {
     let mut config = Config::read(text)?;
     if let Some(setting) = config.take("rootfs") {
-        return Err(setting.wrong("shows that this is a container, but PlasmaVMC runs only VMs"));
+        return Err(setting.wrong("indicates that this is a container; only VMs are supported"));
     }
     let vmid = file.strip_suffix(".conf").and_then(|id| id.parse::<VmNumber>().ok());
     let given = config.take("name").map(|setting| setting.value);
@@ -129,17 +129,17 @@ fn policies(vm: &mut Vm, config: &mut Config) -> Result<(), Problem> {
     if let Some(setting) = config.take("onboot").filter(|setting| !setting.is_on()) {
         vm.lose(
             &format!("onboot: {}", setting.value),
-            "a VM that is on starts again after its host has started",
+            "a running VM is always restarted after its host reboots",
         );
     }
     if let Some(setting) = config.take("startup") {
         let mut startup = setting.properties("order");
         if let Some(order) = startup.take("order") {
             let order = order.parse::<u64>();
-            vm.set_start_order(order.map_err(|_| setting.wrong("has an order that is no number"))?);
+            vm.set_start_order(order.map_err(|_| setting.wrong("has an invalid order; expected a number"))?);
         }
         for (key, value) in startup.rest() {
-            let why = "VMs do not wait for a time; those that need this one can name it in `depends_on`";
+            let why = "delays are not converted; add this VM to `depends_on` of the VMs that need it";
             vm.lose(&format!("startup: {key}={value}"), why);
         }
     }
@@ -148,11 +148,11 @@ fn policies(vm: &mut Vm, config: &mut Config) -> Result<(), Problem> {
             match names::label(tag) {
                 Some(label) => {
                     if label != tag {
-                        vm.lose(&format!("tags: {tag}"), &format!("became the label {label}"));
+                        vm.lose(&format!("tags: {tag}"), &format!("converted to the label {label}"));
                     }
                     vm.add("labels", &label, "true");
                 }
-                None => vm.lose(&format!("tags: {tag}"), "no label can have this name"),
+                None => vm.lose(&format!("tags: {tag}"), "not a valid label name"),
             }
         }
     }
@@ -170,8 +170,8 @@ fn rest(vm: &mut Vm, mut config: Config) {
     let sections = std::mem::take(&mut config.sections);
     for section in sections.iter().filter(|section| !section.starts_with("special:")) {
         let why = match section.as_str() {
-            "PENDING" => "changes that wait for a restart are left out",
-            _ => "this snapshot is left out",
+            "PENDING" => "pending changes skipped",
+            _ => "snapshot skipped",
         };
         vm.lose(&format!("[{section}]"), why);
     }
@@ -182,7 +182,7 @@ fn rest(vm: &mut Vm, mut config: Config) {
             continue;
         }
         let reason = REASONS.iter().find(|(known, _)| *known == kind);
-        let why = reason.map_or("has no counterpart", |(_, why)| *why);
+        let why = reason.map_or("not supported", |(_, why)| *why);
         vm.lose(&format!("{}: {}", setting.key, setting.value), why);
     }
 }

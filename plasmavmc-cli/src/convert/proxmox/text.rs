@@ -60,7 +60,7 @@ impl Config {
         let wrong = |problem: String| Problem { line, problem };
         let (key, value) = setting(text).ok_or_else(|| wrong(format!("{text:?} is not of the form `key: value`")))?;
         if self.settings.iter().any(|other| other.key == key) {
-            return Err(wrong(format!("{key} is given twice")));
+            return Err(wrong(format!("{key} is specified twice")));
         }
         self.settings.push(Setting {
             line,
@@ -102,7 +102,7 @@ impl Setting {
 
     pub fn number(&self) -> Result<u64, Problem> {
         let number = self.value.parse::<u64>();
-        number.map_err(|_| self.wrong(format!("is {:?}, but a whole number is needed", self.value)))
+        number.map_err(|_| self.wrong(format!("is {:?}; expected a whole number", self.value)))
     }
 
     pub fn is_on(&self) -> bool {

@@ -164,7 +164,7 @@ fn each_mistake_that_the_server_finds_is_a_line_with_its_place() {
     }
     let status = Status::with_error_details(Code::InvalidArgument, message, details);
     let text = in_files(Failure::refused("compare", &status), &spots).for_people();
-    let expected = "plasmavmc: cannot compare: there are 2 mistakes
+    let expected = "plasmavmc: cannot compare: found 2 errors
   a.yaml:3: vms.db.vcpus is missing, allowed is 1 to 255
   a.yaml:7: vms.web.vcpus is missing, allowed is 1 to 255";
     assert_eq!(text, expected);
@@ -179,7 +179,7 @@ fn what_needs_a_flag_is_told_with_the_command_to_type() {
     let text = refuse_what_needs(&plan, "apply shop", &command)
         .unwrap_err()
         .for_people();
-    assert!(text.contains("vm db needs --rebuild db: disks only grow"), "{text}");
+    assert!(text.contains("vm db requires --rebuild db: disks only grow"), "{text}");
     assert!(
         text.contains("plasmavmc apply -f 'my shop.yaml' --rebuild db"),
         "{text}"

@@ -24,10 +24,11 @@ pub async fn run(context: &Context, args: ConsoleArgs) -> Result<(), Failure> {
     let keys = input::keys(is_terminal);
     let linger = (!is_terminal).then_some(args.linger);
     let raw = if is_terminal {
-        context
-            .screen
-            .note(&format!("console of {}; Ctrl-] leaves it", args.vm));
-        Some(RawTerminal::enter().map_err(|error| Failure::io("make the terminal raw", error))?)
+        context.screen.note(&format!(
+            "connected to the console of {}; press Ctrl-] to detach",
+            args.vm
+        ));
+        Some(RawTerminal::enter().map_err(|error| Failure::io("set the terminal to raw mode", error))?)
     } else {
         None
     };
@@ -40,9 +41,10 @@ pub async fn run(context: &Context, args: ConsoleArgs) -> Result<(), Failure> {
     if is_terminal {
         context.screen.note("");
         match &left {
-            Ok(Left::ByUser) => context
-                .screen
-                .note(&format!("left the console of {}; the VM goes on", args.vm)),
+            Ok(Left::ByUser) => context.screen.note(&format!(
+                "detached from the console of {}; the VM is not affected",
+                args.vm
+            )),
             Ok(Left::Closed) => context.screen.note(&format!("the console of {} was closed", args.vm)),
             Err(_) => {}
         }

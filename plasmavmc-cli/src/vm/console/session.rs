@@ -57,7 +57,7 @@ impl Session {
                 data: Vec::new(),
             };
             let sent = to_guest.try_send(first);
-            sent.map_err(|_| Status::internal("the queue of the console is closed"))?;
+            sent.map_err(|_| Status::internal("the console queue is closed"))?;
             let mut client = VmServiceClient::new(channel);
             let from_guest = client.console(ReceiverStream::new(input)).await?.into_inner();
             Ok((to_guest, from_guest))
@@ -144,20 +144,20 @@ impl Session {
             None => Ok(Some(Left::Closed)),
             Some(status) if may_go_on(&status) => Ok(None),
             Some(status) => {
-                let doing = format!("go on with the console of {}", self.vm);
+                let doing = format!("continue the console session of {}", self.vm);
                 Err(Failure::refused(doing, &status))
             }
         }
     }
 
     async fn taken_up_again(self, client: &Client, out: &mut impl Write) -> Result<Self, Failure> {
-        tell(out, "the connection broke, looking for another server")?;
+        tell(out, "connection lost, trying another server")?;
         let begun = Instant::now();
         loop {
             tokio::time::sleep(RECONNECT_PAUSE).await;
             match Self::open(client, &self.vm, true).await {
                 Ok(session) => {
-                    tell(out, "connected again; something may be missing")?;
+                    tell(out, "reconnected; some output may be missing")?;
                     return Ok(session);
                 }
                 Err(Failure::Nobody { .. }) if begun.elapsed() < RECONNECT_WITHIN => {}

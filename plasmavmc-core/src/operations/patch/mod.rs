@@ -100,7 +100,7 @@ pub fn read_work(output: &str) -> Work {
     match values("result").first() {
         Some(&"none") => Work::Running,
         Some(&"0") => Work::Done,
-        Some(&"lost") | None => Work::Failed("it was interrupted, for example by a reboot".to_owned()),
+        Some(&"lost") | None => Work::Failed("the process was interrupted, for example by a reboot".to_owned()),
         Some(code) => Work::Failed(format!("exit status {code}: {}", values("said").join("; "))),
     }
 }
@@ -123,7 +123,7 @@ pub fn lack_of_room(seen: &Inspection) -> Option<String> {
     let least = |place: &str| if place == "/boot" { BOOT_ROOM_MB } else { ROOM_MB };
     let (mb, place) = seen.room.iter().find(|(mb, place)| *mb < least(place))?;
     Some(format!(
-        "{place} has only {mb} MB left, and an update may need {}",
+        "{place} has only {mb} MB free, but an update can require {}",
         least(place)
     ))
 }
@@ -162,7 +162,7 @@ pub fn advance(patch: &GuestPatch, seen: &Inspection, boot_id: &str) -> Result<P
         _ if patch.is_dry_run => PatchPhase::Done,
         PatchPhase::Refresh if seen.updates > 0 => lack_of_room(seen).map_or(Ok(PatchPhase::Install), Err)?,
         PatchPhase::Install if seen.updates >= next.updates => {
-            return Err("none of the updates was installed; does somebody else update it, too?".to_owned());
+            return Err("no updates were installed; check whether another tool is also updating the guest".to_owned());
         }
         PatchPhase::Refresh | PatchPhase::Install if is_rebooted(patch.reboot, seen, next.updates > 0) => {
             PatchPhase::Reboot

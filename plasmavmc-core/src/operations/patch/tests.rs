@@ -130,7 +130,7 @@ fn the_phases_follow_from_the_inspections() {
             &["updates=3\nfailed=old", "reboot=needed", "failed=old\nfailed=new"],
             "since the update: new",
         ),
-        (false, &["updates=3", "updates=3"], "none of the updates"),
+        (false, &["updates=3", "updates=3"], "no updates were installed"),
         (false, &["updates=3\nroom=10 /"], "only 10 MB"),
     ] {
         let found = run(is_dry_run, outputs).unwrap_or_else(|problem| problem);

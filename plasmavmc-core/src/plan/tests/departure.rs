@@ -28,6 +28,6 @@ fn nothing_is_placed_on_a_host_that_is_shut_down() {
     let cluster = Cluster::of_hosts(1).with_vm(1).departing(1, Leaving::Move, NOW_MS);
     let actions = check(&cluster, &[ControlKind::NoteWaiting]);
     let text = &actions[0].change.decision.as_ref().unwrap().text;
-    assert!(text.contains("h1: it is being shut down"), "{text}");
+    assert!(text.contains("h1: shutting down"), "{text}");
     check(&cluster.booted(1), &[ControlKind::Place]);
 }

@@ -53,7 +53,7 @@ fn a_deletion_says_which_files_stay() {
         .with_operation(1, 1, OperationKind::Delete);
     let actions = check(&deleted, &[ControlKind::Forget]);
     let step = &after(&deleted, &actions).view.operations[&operation_id(1)].value.step;
-    assert_eq!(step, "its files stay where they are: /srv/web.qcow2");
+    assert_eq!(step, "its files were not deleted: /srv/web.qcow2");
 }
 
 #[test]
@@ -82,9 +82,9 @@ fn whoever_keeps_disks_is_told_all_that_a_new_vm_has_to_say_to_get_them() {
     let actions = check(&kept, &[ControlKind::Forget]);
     let id = vm_id(1);
     let expected = format!(
-        "its disks are kept, and a VM gets them only if it names them; to give them to a new VM: \
-         --disk pool=nas,volume=root,kept-from={id},size=2048M,from=nas:debian,from-format=raw \
-         --disk pool=nas,volume=data,kept-from={id},size=8M,format=raw,bus=sata,iops=500,bandwidth=50M"
+        "its disks are kept and are not reused automatically; to attach them to a new VM: --disk \
+         pool=nas,volume=root,kept-from={id},size=2048M,from=nas:debian,from-format=raw --disk \
+         pool=nas,volume=data,kept-from={id},size=8M,format=raw,bus=sata,iops=500,bandwidth=50M"
     );
     assert_eq!(
         after(&kept, &actions).view.operations[&operation_id(1)].value.step,

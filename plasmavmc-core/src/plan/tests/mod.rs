@@ -96,7 +96,7 @@ fn what_is_wanted_on_is_placed_and_its_operation_says_where() {
     let decision = actions[0].change.decision.as_ref().unwrap();
     assert_eq!((decision.kind.as_str(), decision.host), ("place", Some(host_id(1))));
     assert!(
-        decision.evidence.iter().any(|fact| fact.contains("h2 fits")),
+        decision.evidence.iter().any(|fact| fact.contains("h2 is suitable")),
         "{:?}",
         decision.evidence
     );
@@ -122,7 +122,10 @@ fn what_depends_on_another_waits_for_it() {
         .placed(2, 1)
         .with_operation(1, 1, OperationKind::Start);
     let actions = check(&cluster, &[ControlKind::NoteWaiting]);
-    assert_eq!(operation_in(&actions[0]).step, "waits for VM vm2, which is not placed");
+    assert_eq!(
+        operation_in(&actions[0]).step,
+        "waiting for VM vm2, which is not placed"
+    );
     check(&cluster.says(2, ObservedState::Running), &[ControlKind::Place]);
 }
 
@@ -207,7 +210,7 @@ fn a_vm_whose_disks_were_on_a_host_that_was_taken_out_waits() {
     let actions = check(&cluster, &[ControlKind::NoteWaiting]);
     let text = &actions[0].change.decision.as_ref().unwrap().text;
     assert!(
-        text.contains("was taken out") && text.contains("cannot open what the VM has on"),
+        text.contains("was removed from") && text.contains("cannot access the VM's storage on"),
         "{text}"
     );
     check(&cluster.deleted(1), &[ControlKind::Forget]);
@@ -308,7 +311,7 @@ fn a_creation_that_found_no_host_in_time_says_why() {
         .with_vm_of(1, |fields| fields.memory_mb = 9000)
         .with_operation_of(1, 1, OperationKind::Create, |operation| {
             operation.deadline_ms = NOW_MS;
-            operation.step = "no host fits: h1: needs 9000 MB".to_owned();
+            operation.step = "no suitable host: h1: needs 9000 MB".to_owned();
         });
     let actions = plan_of(&cluster);
     let OperationState::Failed(error) = &operation_in(&actions[0]).state else {

@@ -137,7 +137,7 @@ fn a_host_that_has_rebooted_gives_way_to_one_that_has_not() {
 fn a_vm_that_can_run_nowhere_after_a_reboot_says_why() {
     let cluster = with_replica(CopyState::In).mode(3, HostMode::Draining).booted(1);
     let decisions = after(&cluster, &plan_of(&cluster)).view.decisions;
-    let says = |text: &str| text.contains("may have lost writes") && text.contains("h3: ");
+    let says = |text: &str| text.contains("might have lost disk writes") && text.contains("h3: ");
     assert!(
         decisions.values().any(|decision| says(&decision.value.text)),
         "{decisions:?}"

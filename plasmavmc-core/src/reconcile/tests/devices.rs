@@ -85,7 +85,7 @@ fn a_disk_is_made_written_down_and_then_added() {
 fn what_waits_for_the_next_start_is_told() {
     let bigger = wants(running(), |fields| fields.memory_mb = 2048).written("report running");
     bigger.check("nothing");
-    assert_eq!(condition(&bigger).unwrap(), "counts from its next start: memory_mb");
+    assert_eq!(condition(&bigger).unwrap(), "restart to apply: memory_mb");
     assert_eq!(generation(&bigger), 2);
 }
 
@@ -129,7 +129,7 @@ fn a_disk_that_the_guest_keeps_is_told_apart_from_what_waits_for_the_next_start(
         local.unchanged = Some((plasmavmc_types::Generation::from_raw(3), vec![unchanged]));
     });
     let told = kept.written("report running");
-    assert_eq!(condition(&told).unwrap(), "counts from its next start: memory_mb");
+    assert_eq!(condition(&told).unwrap(), "restart to apply: memory_mb");
     let left = condition_named(&told, NOT_REMOVED);
     assert_eq!(left.as_deref(), Some("the guest did not release disk data"));
     assert_eq!(generation(&told), 3);

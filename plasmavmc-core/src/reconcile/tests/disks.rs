@@ -77,7 +77,7 @@ fn the_volumes_of_a_deleted_vm_are_removed_once_nothing_of_it_runs() {
         .local(|local| local.launch_failed = Some(failure))
         .written("report");
     let step = &waits.view().operations[&operation_id(1)].value.step;
-    assert!(step.ends_with("not removed yet: pool nas is not there"), "{step}");
+    assert!(step.ends_with("not deleted yet: pool nas is not there"), "{step}");
     waits.check("remove disks");
     let removed = over.local(|local| local.volumes = Some((attempt(1), BTreeSet::new())));
     let told = removed.written("report stopped");

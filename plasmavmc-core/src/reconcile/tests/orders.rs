@@ -212,11 +212,11 @@ fn a_restart_stops_and_starts_and_waits_for_the_agent() {
     let steps = &done.view().operations[&operation_id(1)].value.steps;
     let steps: Vec<&str> = steps.iter().map(|step| step.text.as_str()).collect();
     let expected = [
-        "asking the guest's agent",
+        "contacting the guest agent",
         "the guest is powering off",
-        "its process is gone; starting it again",
-        "it runs again; waiting for the guest's agent",
-        "it runs again",
+        "QEMU exited; starting the VM again",
+        "running again; waiting for the guest agent",
+        "running again",
     ];
     assert_eq!(steps, expected);
     let late = told.at(NOW_MS + 60_000).written("fail");

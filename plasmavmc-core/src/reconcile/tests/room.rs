@@ -46,7 +46,9 @@ fn it_is_marked_and_paused_before_the_disk_is_full_and_goes_on_by_itself() {
     let view = paused.view();
     let shown = visible::vm(view, &paused.cluster.heard, vm_id(1));
     assert!(
-        shown.reason.contains("9 MiB free and needs 20 MiB. Make room"),
+        shown
+            .reason
+            .contains("9 MiB free and needs 20 MiB. The VM continues automatically"),
         "{shown:?}"
     );
     let status = view.vms[&vm_id(1)].status.as_ref().map(|status| &status.value);

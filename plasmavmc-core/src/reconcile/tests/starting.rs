@@ -233,7 +233,7 @@ fn a_vm_whose_storage_hangs_waits_without_a_word_and_can_be_stopped() {
         conditions::set(
             &mut fields.conditions,
             WAITING,
-            "its pool nas has not answered since noon",
+            "its pool nas has not responded since noon",
         );
     });
     let silent = Bench::of(waits).local(|local| local.is_storage_silent = true);

@@ -109,8 +109,8 @@ impl Probes {
         let warnings = self.probes.iter().filter_map(|probe| {
             let name = &probe.name;
             match (&probe.verdict, &probe.trouble) {
-                (_, Some(trouble)) => Some(format!("shared pool {name} cannot be looked at: {trouble}")),
-                (Verdict::NotShared(why), None) => Some(format!("pool {name} is not offered as shared: {why}")),
+                (_, Some(trouble)) => Some(format!("cannot access shared pool {name}: {trouble}")),
+                (Verdict::NotShared(why), None) => Some(format!("pool {name} cannot be used as a shared pool: {why}")),
                 _ => None,
             }
         });
@@ -163,7 +163,7 @@ impl Probe {
             Err(_) => {
                 self.hand = Hand::Looking(looking);
                 let seconds = LOOK_WITHIN.as_secs();
-                self.trouble = Some(format!("its storage has not answered within {seconds} s"));
+                self.trouble = Some(format!("the storage did not respond within {seconds} s"));
             }
         }
         let is_news = before != (self.verdict.clone(), self.trouble.clone());
@@ -189,8 +189,8 @@ impl Probe {
     fn tell(&self) {
         let pool = &self.name;
         match (&self.verdict, &self.trouble) {
-            (_, Some(trouble)) => tracing::warn!(%pool, trouble, "a shared pool cannot be looked at"),
-            (Verdict::NotShared(why), None) => tracing::warn!(%pool, why, "the pool is not offered as shared"),
+            (_, Some(trouble)) => tracing::warn!(%pool, trouble, "cannot access a shared pool"),
+            (Verdict::NotShared(why), None) => tracing::warn!(%pool, why, "the pool cannot be used as a shared pool"),
             (Verdict::Shared, None) => tracing::info!(%pool, "the pool is shared with other hosts"),
             (Verdict::Alone | Verdict::Open, None) => {}
         }

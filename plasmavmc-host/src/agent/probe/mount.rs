@@ -28,7 +28,7 @@ pub fn refusal(directory: &Path) -> io::Result<Option<String>> {
     let mountinfo = std::fs::read("/proc/self/mountinfo")?;
     Ok(match mount_of(&mountinfo, &directory) {
         Some(mount) if is_nfs || mount.is_nfs() => nfs_refusal(&mount),
-        None if is_nfs => Some("it is NFS, and how it is mounted cannot be found out".to_owned()),
+        None if is_nfs => Some("cannot determine its NFS mount options".to_owned()),
         _ => None,
     })
 }
@@ -47,17 +47,23 @@ impl Mount {
 fn nfs_refusal(mount: &Mount) -> Option<String> {
     let version = mount.value("vers").or_else(|| mount.value("nfsvers"));
     if version.is_none_or(|version| !version.starts_with('4')) {
-        let version = version.unwrap_or("of an unknown version");
+        let version = version.unwrap_or("(unknown version)");
         return Some(format!(
-            "it is mounted as NFS {version}, which lets a host write that lost its locks: mount it with vers=4.2"
+            "it is mounted as NFS {version}, which allows writes from a host that has lost its \
+             locks: mount it with vers=4.2"
         ));
     }
     if mount.options.iter().any(|option| option == "nolock") {
-        return Some("it is mounted with nolock, so no other host sees its locks: mount it without".to_owned());
+        return Some(
+            "it is mounted with nolock, which hides file locks from other hosts: remove that \
+             mount option"
+                .to_owned(),
+        );
     }
     let local = mount.value("local_lock").filter(|local| *local != "none")?;
     Some(format!(
-        "it is mounted with local_lock={local}, so no other host sees its locks: mount it without"
+        "it is mounted with local_lock={local}, which hides file locks from other hosts: remove \
+         that mount option"
     ))
 }
 

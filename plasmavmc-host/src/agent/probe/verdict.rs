@@ -146,8 +146,8 @@ impl Memory {
         let since_ms = *self.occupied_since_ms.get_or_insert(now_ms);
         match now_ms.saturating_sub(since_ms) >= LASTS_MS {
             true => Verdict::NotShared(
-                "another process holds the file of this host in it: give each host an id of its own, and start one \
-                 server on each"
+                "another process has locked this host's file in the pool: each host must have a \
+                 unique ID and run only one server"
                     .to_owned(),
             ),
             false if self.is_proven => Verdict::Shared,
@@ -198,8 +198,8 @@ impl Memory {
         let refuted: BTreeSet<&HostId> = refuted.map(|(host, _)| host).collect();
         if !refuted.is_empty() {
             return Some(format!(
-                "this host does not see the file locks of {}: mount it as NFSv4, without nolock and local_lock, or use \
-                 a file system for clusters",
+                "this host does not see the file locks of {}: mount the pool as NFSv4 without \
+                 nolock and local_lock, or use a cluster file system",
                 names(refuted)
             ));
         }
@@ -208,8 +208,8 @@ impl Memory {
         let strangers: BTreeSet<&HostId> = strangers.map(|(host, _)| host).collect();
         (!strangers.is_empty()).then(|| {
             format!(
-                "{} offers a pool of this name that is another directory: is it mounted on both? Or give one of them \
-                 another name",
+                "the pool with this name on {} is a different directory: check that it is mounted \
+                 on both hosts, or rename one of the pools",
                 names(strangers)
             )
         })

@@ -88,7 +88,7 @@ fn a_host_whose_guard_cannot_come_back_falls_silent_until_one_runs_again() {
         let warned = |view: &ClusterView| {
             let warnings = &view.hosts.get(&place.host)?.heartbeat.as_ref()?.value.facts.warnings;
             let says_why =
-                |warning: &&String| warning.contains("until it has a guard") && warning.contains("guard.log");
+                |warning: &&String| warning.contains("no guard is available") && warning.contains("guard.log");
             warnings.first().filter(says_why).map(drop)
         };
         place.until("warned of", SOON, warned).await;

@@ -82,7 +82,7 @@ fn a_vm_never_gets_a_blank_disk_in_place_of_its_own() {
         fs::rename(place.pool(), &mounted).unwrap();
         fs::create_dir(place.pool()).unwrap();
         start(&place, vm).await;
-        until_waiting(&place, vm, "Is it mounted?").await;
+        until_waiting(&place, vm, "Check that it is mounted").await;
         assert_eq!(fs::read_dir(place.pool()).unwrap().count(), 0);
         // It is mounted again, and the VM starts by itself.
         fs::remove_dir(place.pool()).unwrap();
@@ -94,7 +94,7 @@ fn a_vm_never_gets_a_blank_disk_in_place_of_its_own() {
         let away = place.directory.join("away");
         fs::rename(&file, &away).unwrap();
         start(&place, vm).await;
-        until_waiting(&place, vm, "this VM has data in").await;
+        until_waiting(&place, vm, "which holds data of this VM").await;
         assert!(!file.exists());
         fs::rename(&away, &file).unwrap();
         place.until_running(vm).await;
@@ -203,7 +203,7 @@ fn a_disk_that_was_kept_goes_to_the_first_vm_that_asks_for_it() {
             let (vm, _) = place.create(small_with(name, |fields| fields.disks = vec![disk])).await;
             vm
         };
-        until_failed(&place, heir("early").await, "VM old: that VM is not deleted").await;
+        until_failed(&place, heir("early").await, "VM old: that VM still exists").await;
         place.want(old, |record| record.delete().unwrap().keeping_disks()).await;
         // Does what the controller would do, which does not run here.
         place.write(Transaction::new().forget_vm(old, &place.vm(old))).await;
@@ -212,7 +212,7 @@ fn a_disk_that_was_kept_goes_to_the_first_vm_that_asks_for_it() {
         place.until_running(first).await;
         assert_eq!(fs::read(place.pool().join(format!("root.{first}"))).unwrap()[0], DATA);
         assert!(!kept.exists());
-        until_failed(&place, heir("second").await, "another VM has taken it over").await;
+        until_failed(&place, heir("second").await, "belong to another VM now").await;
         // The volume belongs to this VM from now on.
         stop(&place, first).await;
         start(&place, first).await;
@@ -298,7 +298,7 @@ fn whoever_waits_for_the_end_of_a_vm_is_told_that_its_pool_is_away() {
         place.want(vm, |record| record.delete().unwrap()).await;
         let told = |view: &ClusterView| {
             let step = &view.operations.get(&deletion)?.value.step;
-            step.starts_with("its disks are not removed yet: pool default is not there")
+            step.starts_with("its disks are not deleted yet: pool default is unavailable")
                 .then_some(())
         };
         place.until("told why it waits", SOON, told).await;

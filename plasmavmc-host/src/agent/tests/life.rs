@@ -71,10 +71,7 @@ fn a_guest_that_starts_paused_waits_to_be_resumed_also_through_another_server() 
             .create(small_with("held", |fields| fields.start_paused = true))
             .await;
         let created = place.until_ended(create, SOON).await;
-        assert_eq!(
-            (created.state, created.step.as_str()),
-            (OperationState::Done, "its guest is paused")
-        );
+        assert_eq!((created.state, created.step.as_str()), (OperationState::Done, "paused"));
         let is_held = |state: &ObservedState| {
             matches!(
                 state,

@@ -100,7 +100,7 @@ fn a_leased_vm_is_claimed_beside_its_disks_and_waits_below_a_higher_claim() {
         let waits = |view: &plasmavmc_core::view::ClusterView| {
             let status = &view.vms.get(&vm)?.status.as_ref()?.value;
             let mut conditions = status.conditions.iter();
-            let waiting = conditions.find(|condition| condition.text.contains("claim of incarnation 2"))?;
+            let waiting = conditions.find(|condition| condition.text.contains("claim by incarnation 2"))?;
             (status.state == ObservedState::Starting).then(|| waiting.clone())
         };
         place.until("waiting", SOON, waits).await;

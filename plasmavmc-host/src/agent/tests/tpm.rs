@@ -59,7 +59,7 @@ fn the_state_of_a_tpm_goes_to_the_vm_that_takes_over_the_disk() {
         let mut start = first_start(Vec::new());
         start.spec = with_tpm(Vec::new());
         let refused = host.tpm_state(&start).await.unwrap_err().to_string();
-        assert!(refused.contains("needs a disk in a pool"), "{refused}");
+        assert!(refused.contains("requires a disk in a pool"), "{refused}");
         start.spec = with_tpm(vec![disk("root")]);
         let state = host.tpm_state(&start).await.unwrap().unwrap();
         std::fs::write(state.join("key"), "").unwrap();

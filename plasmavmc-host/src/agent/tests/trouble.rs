@@ -126,7 +126,7 @@ fn a_vm_that_was_placed_elsewhere_is_killed_and_an_orphan_is_not() {
             warnings.find(|warning| warning.contains(&orphan.to_string())).cloned()
         };
         let warning = place.until("warned of", SOON, warned).await;
-        assert!(warning.contains("knows nothing of it"), "{warning}");
+        assert!(warning.contains("unknown to the cluster"), "{warning}");
         assert!(test_kill_process(kept).is_ok(), "an orphan was killed");
         agent.stop().await;
     });

@@ -69,7 +69,7 @@ impl Vms {
                 }
             }
             HostAction::Kill { vm, attempt, why } => {
-                tracing::info!(%vm, %attempt, ?why, "killing it");
+                tracing::info!(%vm, %attempt, ?why, "killing the VM");
                 self.act_on(vm, attempt, Doing::Kill, work::kill);
             }
             HostAction::Order(ordered) => self.order(*ordered, here),
@@ -228,7 +228,7 @@ impl Vms {
                 match result {
                     Ok(()) => self.entries.entry(vm).or_default().failures = 0,
                     Err(error) => {
-                        tracing::warn!(%vm, error, "what was to be done with its machine was not done");
+                        tracing::warn!(%vm, error, "VM action failed");
                         self.rest(vm);
                     }
                 }
@@ -286,7 +286,7 @@ impl Vms {
         let entry = self.entries.entry(vm).or_default();
         entry.launch_failed = Some(failed.failure);
         if failed.is_left {
-            let text = "its start failed, and something is in its directory";
+            let text = "the VM failed to start, and its runtime directory is not empty";
             entry.left_alone = Some(text.to_owned());
             // Usually it is the previous process of the VM, which is still exiting.
             self.look_again(vm, LOOK_AGAIN);
@@ -324,7 +324,7 @@ impl Vms {
             }
             Err(WriteError::Raced) => self.rest(vm),
             Err(error) => {
-                tracing::warn!(%vm, error = %chain(&error), "what happened to it is not written yet");
+                tracing::warn!(%vm, error = %chain(&error), "failed to store the VM status");
                 // The transaction may still be committed, and must not meet a launch that it does not know of.
                 entry.claimed = None;
                 entry.unsettled_status = entry.unsettled_status.max(entry.compares_status);
@@ -353,7 +353,7 @@ impl Vms {
             asking: None,
         });
         self.dirty.insert(vm);
-        tracing::debug!(%vm, %attempt, pid, "it is here");
+        tracing::debug!(%vm, %attempt, pid, "tracking the QEMU process");
     }
 
     fn watch_state(&self, vm: VmId, machine: &Machine) -> tokio::task::AbortHandle {

@@ -80,20 +80,20 @@ fn text_of(change: &DeviceChange) -> String {
     match change {
         DeviceChange::AddDisk(name) => format!("adding disk {name}"),
         DeviceChange::RemoveDisk(name) => format!("removing disk {name}"),
-        DeviceChange::GrowDisk(name) => format!("growing disk {name}"),
-        DeviceChange::LimitDisk(name) => format!("limiting disk {name}"),
+        DeviceChange::GrowDisk(name) => format!("resizing disk {name}"),
+        DeviceChange::LimitDisk(name) => format!("setting the limits of disk {name}"),
         DeviceChange::AddNic(name) => format!("adding network card {name}"),
         DeviceChange::RemoveNic(name) => format!("removing network card {name}"),
         DeviceChange::ChangeDisc(name) => format!("changing the disc in {name}"),
-        DeviceChange::LimitNic(name) => format!("limiting network card {name}"),
+        DeviceChange::LimitNic(name) => format!("setting the limits of network card {name}"),
         DeviceChange::AllowPorts => "changing the allowed ports".to_owned(),
     }
 }
 
 fn refused(change: DeviceChange, is_retried: bool, why: &str) -> Unchanged {
     let then = match is_retried {
-        true => "does not work yet, and is tried again",
-        false => "failed, and waits for the next start",
+        true => "failed and will be retried",
+        false => "failed and is pending until the next start",
     };
     Unchanged {
         why: format!("{} {then}: {why}", text_of(&change)),

@@ -25,7 +25,7 @@ impl Vms {
             };
             match start.with_disks(is_new) {
                 Ok(only_new) => start = only_new,
-                Err(error) => tracing::warn!(%vm, %error, "the disks that are new cannot be told from the others"),
+                Err(error) => tracing::warn!(%vm, %error, "cannot determine which disks are new"),
             }
         }
         let number = self.begin(vm, Doing::MakeDisks);
@@ -102,7 +102,7 @@ impl Vms {
                         kind: LaunchFailureKind::NoDisks,
                         text: chain(&error),
                     };
-                    tracing::warn!(%vm, "the disks of a deleted VM are still there: {}", failure.text);
+                    tracing::warn!(%vm, "failed to remove the disks of a deleted VM: {}", failure.text);
                     let failed = Failed {
                         failure,
                         is_left: false,

@@ -33,7 +33,7 @@ impl Vms {
                 Ok(inheritance) => break inheritance,
                 Err(error) if !complained => {
                     complained = true;
-                    tracing::warn!(error = %chain(&error), "what runs on this host is not known yet; nothing is started");
+                    tracing::warn!(error = %chain(&error), "cannot list the running VMs of this host yet; not starting any VMs");
                 }
                 Err(_) => {}
             }
@@ -48,7 +48,7 @@ impl Vms {
             running = found.0,
             ended = found.1,
             left_alone = found.2,
-            "what was here is taken over"
+            "adopted existing VMs"
         );
         self.catch_up().await;
         self.take(inheritance);
@@ -61,9 +61,9 @@ impl Vms {
             match self.parts.kv.get(key.clone(), Consistency::Linearizable).await {
                 Ok(answer) => match self.parts.cache.reached(answer.revision, CATCH_UP_WITHIN).await {
                     Ok(()) => return,
-                    Err(error) => tracing::warn!(%error, "this server is behind"),
+                    Err(error) => tracing::warn!(%error, "this server has not caught up with the store"),
                 },
-                Err(error) => tracing::debug!(%error, "the store does not answer yet"),
+                Err(error) => tracing::debug!(%error, "the store is not responding yet"),
             }
             tokio::time::sleep(TRY_AGAIN).await;
         }
@@ -80,7 +80,7 @@ impl Vms {
         }
         for ended in inheritance.ended {
             let (vm, attempt) = (ended.key.vm, ended.key.attempt);
-            tracing::info!(%vm, %attempt, exit = ?ended.exit, "it ended while no server ran here");
+            tracing::info!(%vm, %attempt, exit = ?ended.exit, "VM exited while the server was down");
             self.entries.entry(vm).or_default().holding = Some(Holding {
                 machine: None,
                 seen: ended_unseen(attempt, ended.exit, &ended.last_words),
@@ -93,11 +93,12 @@ impl Vms {
             });
         }
         for (vm, why) in inheritance.left_alone {
-            tracing::warn!(%vm, why, "something of it is left alone");
+            tracing::warn!(%vm, why, "cannot adopt the VM; leaving it unmanaged");
             self.entries.entry(vm).or_default().left_alone = Some(why);
         }
         let strangers = inheritance.strangers.iter();
-        let told = strangers.map(|path| format!("{} lies among the runtime directories and is none", path.display()));
+        let told =
+            strangers.map(|path| format!("unexpected entry {} among the VM runtime directories", path.display()));
         self.strangers.extend(told);
         self.mark_all();
     }

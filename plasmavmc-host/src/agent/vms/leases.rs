@@ -75,7 +75,7 @@ impl Vms {
     }
 
     pub(super) fn freeze(&mut self, vm: VmId, machine: Machine) {
-        tracing::warn!(%vm, "this host loses its lease: holding it still");
+        tracing::warn!(%vm, "host lease expiring; freezing the VM");
         let number = self.begin_lease_work(vm, Holding::Freezing);
         self.spawn(async move {
             let frozen = failpoint::FREEZE.around(machine.freeze()).await;
@@ -130,7 +130,7 @@ impl Vms {
                 set.await.map_err(|error| chain(&error))?;
                 machine.note_lease(lease.is_some()).await.map_err(|error| chain(&error))
             };
-            let late = Err("its storage, or the guard, does not answer yet".to_owned());
+            let late = Err("the storage or the guard has not responded yet".to_owned());
             let result = timeout(SET_LEASE_WITHIN, set).await.unwrap_or(late);
             News::Held { vm, number, result }
         });
@@ -153,15 +153,15 @@ impl Vms {
         };
         match (what, result) {
             (Holding::Leasing, Ok(())) => entry.lease_unsure = false,
-            (Holding::Thawing, Ok(())) => tracing::info!(%vm, "it goes on"),
+            (Holding::Thawing, Ok(())) => tracing::info!(%vm, "VM thawed"),
             (_, Ok(())) => {}
             (Holding::Leasing, Err(error)) => {
                 entry.lease_unsure = true;
                 entry.lease_rests_until = Some(Instant::now() + SET_LEASE_AGAIN);
-                tracing::warn!(%vm, error, "whether it is leased stays as it is");
+                tracing::warn!(%vm, error, "failed to change the lease mode of the VM");
             }
             (_, Err(error)) => {
-                tracing::warn!(%vm, error, "it stays frozen");
+                tracing::warn!(%vm, error, "VM remains frozen");
                 self.rest(vm);
             }
         }
@@ -177,15 +177,15 @@ async fn prove_and_thaw(
     epoch: Epoch,
 ) -> Result<(), String> {
     let read = timeout(READ_WITHIN, kv.get(row(&Key::Placement(vm)), Consistency::Linearizable)).await;
-    let answer = read.map_err(|_| "where it is placed could not be read in time".to_owned())?;
+    let answer = read.map_err(|_| "timed out reading the placement of the VM".to_owned())?;
     let stored = answer.map_err(|error| chain(&error))?.kv;
     let Some(stored) = stored else {
-        return Err("nothing is stored of its placement, which proves nothing".to_owned());
+        return Err("cannot verify the placement of the VM: no record found".to_owned());
     };
     let placement = serde_json::from_slice::<Placement>(&stored.value).map_err(|error| chain(&error))?;
     if placement.host != host || placement.incarnation != incarnation {
         return Err(format!(
-            "it is placed on host {} as incarnation {}",
+            "the VM is placed on host {} as incarnation {}",
             placement.host, placement.incarnation
         ));
     }
@@ -194,6 +194,6 @@ async fn prove_and_thaw(
         .await;
     thawed.map_err(|error| chain(&error))?;
     let thawed = timeout(THAW_WITHIN, machine.thaw()).await;
-    let thawed = thawed.map_err(|_| "QEMU does not answer yet".to_owned())?;
+    let thawed = thawed.map_err(|_| "QEMU has not responded yet".to_owned())?;
     thawed.map_err(|error| chain(&error))
 }

@@ -151,11 +151,11 @@ async fn report(
         sleep(REPORT_EVERY).await;
         let now = *progress.borrow();
         let mut text = format!(
-            "sending its memory: {} MiB sent, at most {} left, {} MiB/s",
+            "transferring memory: {} MiB sent, at most {} MiB left, {} MiB/s",
             now.sent_mb, now.left_mb, now.rate_mb
         );
         if now.passes > 1 {
-            text = format!("{text}; a pause would take {} ms", now.expected_pause_ms);
+            text = format!("{text}; expected downtime {} ms", now.expected_pause_ms);
         }
         let sending = (operation, Sending::UnderWay(text));
         // The next report replaces one for which the loop has no time.

@@ -304,7 +304,7 @@ impl Vms {
     /// Begins a departure that only this host knows of, unless one is under way. Returns how many guests execute.
     fn depart(&mut self, until_ms: u64) -> usize {
         if self.departure.is_none_or(|departure| departure.has_lapsed(wall_ms())) {
-            tracing::warn!("this host shuts down without a quorum: its guests are asked to power off");
+            tracing::warn!("this host is shutting down without quorum; shutting down its guests");
             self.departure = Some(UnstoredDeparture { until_ms });
             self.mark_all();
         }
@@ -372,10 +372,11 @@ impl Vms {
         warnings.extend(self.parts.keepers.warnings());
         for (vm, entry) in &self.entries {
             if let Some(why) = &entry.left_alone {
-                warnings.push(format!("something of VM {vm} runs here and is left alone: {why}"));
+                warnings.push(format!("VM {vm} has an unmanaged process on this host: {why}"));
             } else if entry.is_orphan && entry.holding.is_some() {
                 warnings.push(format!(
-                    "VM {vm} runs here, and the cluster knows nothing of it: it is left alone"
+                    "VM {vm} is running on this host but is unknown to the cluster: it is left \
+                     unmanaged"
                 ));
             }
         }
@@ -396,7 +397,7 @@ impl Vms {
         self.tasks.close();
         self.parts.keepers.ended().await;
         if tokio::time::timeout(CLOSE_WITHIN, self.tasks.wait()).await.is_err() {
-            tracing::warn!("some work on VMs does not end");
+            tracing::warn!("timed out waiting for VM actions to finish");
         }
         let machines = self
             .entries

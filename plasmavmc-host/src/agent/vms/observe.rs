@@ -92,10 +92,10 @@ fn conditions(state: &MachineState) -> Vec<Condition> {
 
 fn disk_condition(trouble: &DiskTrouble) -> Option<Condition> {
     let (name, text) = match trouble.is_full {
-        true => (DISK_FULL, format!("no room is left for {}", trouble.device)),
+        true => (DISK_FULL, format!("no space left for {}", trouble.device)),
         false => (
             "disk-error",
-            format!("{} answered with an error: {}", trouble.device, trouble.reason),
+            format!("I/O error on {}: {}", trouble.device, trouble.reason),
         ),
     };
     let name = ShortName::new(name).ok()?;

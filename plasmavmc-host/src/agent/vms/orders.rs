@@ -183,7 +183,7 @@ async fn write_passed(hands: &Hands, change: &Transaction) -> bool {
         Ok(_) => true,
         Err(WriteError::Raced) => false,
         Err(error) => {
-            tracing::warn!(vm = %hands.machine.key().vm, error = %chain(&error), "a stop is not begun");
+            tracing::warn!(vm = %hands.machine.key().vm, error = %chain(&error), "failed to initiate the VM stop");
             false
         }
     }
@@ -218,11 +218,12 @@ fn silence(action: Action, hands: &Hands) -> String {
     let broken = |part| hands.known.as_ref().and_then(|health| health.broken(part));
     let before = broken(Part::Service).or_else(|| broken(Part::Package));
     let before = before.map_or_else(String::new, |trouble| {
-        format!(" (when it last did: {})", trouble.problem)
+        format!(" (last known problem: {})", trouble.problem)
     });
     format!(
-        "{action} needs the guest agent, which does not answer{before}: {}. Repair the guest, reset VM {vm} if it \
-         hangs, or use force. For a guest without an agent, set the agent policy to none",
+        "{action} requires the guest agent, which is not responding{before}: {}. Repair the \
+         guest, reset VM {vm} if it hangs, or use force. For a guest without an agent, set the \
+         agent policy to none",
         why_silent(&hands.machine).problem
     )
 }

@@ -49,7 +49,8 @@ impl Vms {
         let short = pools.iter().filter_map(|(pool, room)| match room {
             PoolRoom::Enough => None,
             PoolRoom::Short { space, .. } => Some(format!(
-                "pool {pool} {space}: VMs whose disks grow there wait until then"
+                "pool {pool} {space}: VMs with growing disks in this pool are paused until space \
+                 is freed"
             )),
         });
         short.collect()
@@ -59,7 +60,7 @@ impl Vms {
         let Some(machine) = self.machine_of(vm, attempt) else {
             return;
         };
-        tracing::warn!(%vm, "its pool is nearly full: pausing it");
+        tracing::warn!(%vm, "pool nearly full; pausing the VM");
         let number = self.begin(vm, Doing::Room);
         self.spawn(async move {
             let paused = failpoint::PAUSE.around(machine.pause()).await;
@@ -72,7 +73,7 @@ impl Vms {
         let Some(machine) = self.machine_of(vm, attempt) else {
             return;
         };
-        tracing::info!(%vm, "its pool has room again: it goes on");
+        tracing::info!(%vm, "pool has free space again; resuming the VM");
         let number = self.begin(vm, Doing::Room);
         self.entries.entry(vm).or_default().goes_on_after = Some(Instant::now() + GOES_ON_EVERY);
         self.spawn(async move {

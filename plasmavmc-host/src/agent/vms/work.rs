@@ -186,7 +186,7 @@ pub(super) async fn failed(provisioner: &Provisioner, start: &Start, error: Star
         kind: kind_of(&error),
         text: text_of(&error),
     };
-    tracing::warn!(%vm, %attempt, kind = ?failure.kind, "it was not started: {}", failure.text);
+    tracing::warn!(%vm, %attempt, kind = ?failure.kind, "VM failed to start: {}", failure.text);
     let directory = provisioner.kvm.vms.join(vm.to_string());
     // A directory that cannot be checked counts as existing.
     let is_left = tokio::fs::try_exists(directory).await.unwrap_or(true);
@@ -238,7 +238,7 @@ pub(super) fn kind_of(error: &StartError) -> LaunchFailureKind {
 fn text_of(error: &StartError) -> String {
     match error {
         StartError::Machine(MachineError::EndedAtStart { said }) => {
-            format!("QEMU ended before its guest was started; it said: {}", end_of(said))
+            format!("QEMU exited before the guest started: {}", end_of(said))
         }
         error => chain(error),
     }

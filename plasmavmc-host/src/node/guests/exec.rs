@@ -51,14 +51,15 @@ pub async fn exec(
         let outcome = tokio::select! {
             outcome = machine.agent().exec(&program, within) => outcome.map_err(|error| refused(&machine, &error)),
             () = stop.cancelled() => Err(ApiError::Stopping),
-            () = gone(&machine) => Err(no_connection(&name, "its QEMU has ended")),
+            () = gone(&machine) => Err(no_connection(&name, "QEMU exited")),
         };
         let outcome = outcome.and_then(|outcome| {
             let has_room = permit.grow_for_answer(outcome.stdout.bytes.len() + outcome.stderr.bytes.len());
             has_room.then_some(outcome).ok_or_else(|| ApiError::Guest {
                 code: Code::ResourceExhausted,
                 reason: "TOO_MANY_CONSOLES",
-                message: "the program has ended, but its output was dropped: too much other output is unread"
+                message: "the program exited, but its output was discarded: too much unread output \
+                     from other programs"
                     .to_owned(),
             })
         });
@@ -88,14 +89,14 @@ fn time_of(request: &ExecInGuestRequest) -> Result<Duration, ApiError> {
         problem,
     };
     if request.program.is_empty() {
-        return Err(wrong("program", "is missing: say what to run".to_owned()));
+        return Err(wrong("program", "is required: specify the program to run".to_owned()));
     }
     match request.timeout_s {
         0 => Ok(Duration::from_secs(USUAL_S.into())),
         seconds @ 1..=LONGEST_S => Ok(Duration::from_secs(seconds.into())),
         seconds => Err(wrong(
             "timeout_s",
-            format!("is {seconds}, at most {LONGEST_S} is allowed"),
+            format!("is {seconds}, but must be at most {LONGEST_S}"),
         )),
     }
 }

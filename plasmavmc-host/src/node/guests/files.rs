@@ -36,7 +36,7 @@ fn check_path(path: &str) -> Result<(), ApiError> {
         true => Ok(()),
         false => Err(ApiError::Field {
             field: "path".to_owned(),
-            problem: format!("is {path:?}: write the absolute path of a file, such as /etc/hosts"),
+            problem: format!("is {path:?}: expected an absolute file path, such as /etc/hosts"),
         }),
     }
 }
@@ -45,7 +45,7 @@ fn check_size(path: &str, bytes: u64) -> Result<(), ApiError> {
     match bytes <= MOST_BYTES {
         true => Ok(()),
         false => Err(unusable(format!(
-            "{path} has more than {} GiB, which is too much for the guest agent: copy it through the network, for \
+            "{path} exceeds the guest agent limit of {} GiB: copy it over the network, for \
              example with SSH",
             MOST_BYTES >> 30
         ))),
@@ -143,7 +143,7 @@ pub async fn write(
     if first.mode > 0o7777 {
         return Err(ApiError::Field {
             field: "mode".to_owned(),
-            problem: format!("is {:o}; permissions are at most 7777", first.mode),
+            problem: format!("is {:o}, but must be at most 7777", first.mode),
         });
     }
     let (_, machine) = machine_of(place, &first.id)?;
@@ -155,7 +155,8 @@ pub async fn write(
         receive(&machine, first, input, &stop).await
     });
     let written = writing.await;
-    let bytes = written.map_err(|error| ApiError::Internal(format!("writing a file of a guest: {error}")))??;
+    let bytes =
+        written.map_err(|error| ApiError::Internal(format!("failed to write a file in the guest: {error}")))??;
     Ok(WriteGuestFileResponse { bytes })
 }
 
@@ -208,7 +209,7 @@ async fn copy(
             code: Code::Aborted,
             reason: "FILE_INCOMPLETE",
             message: format!(
-                "{bytes} bytes of {expected} have arrived, so {} was not written",
+                "received {bytes} of {expected} bytes, so {} was not written",
                 first.path
             ),
         }),

@@ -58,13 +58,13 @@ fn refused(machine: &Machine, error: &QgaError) -> ApiError {
         | QgaError::Closed { .. } => {
             let Trouble { problem, remedy } = why_silent(machine);
             let name = machine.state().borrow().spec.name.to_string();
-            let message = format!("the guest agent of {name} does not answer: {problem}; {remedy}");
+            let message = format!("the guest agent of {name} is not responding: {problem}; {remedy}");
             (Code::FailedPrecondition, "AGENT_SILENT", message)
         }
         QgaError::Unsupported { .. } => {
             let message = format!(
-                "{error}. To allow it, edit the settings of the agent in the guest: /etc/sysconfig/qemu-ga on Red Hat \
-                 and its relatives, /etc/qemu/qemu-ga.conf elsewhere"
+                "{error}. To enable it, edit the agent configuration in the guest: \
+                 /etc/sysconfig/qemu-ga on Red Hat-based systems, /etc/qemu/qemu-ga.conf elsewhere"
             );
             (Code::FailedPrecondition, "AGENT_FORBIDS", message)
         }

@@ -173,7 +173,7 @@ async fn a_full_file_system_is_named_and_left_as_it_was() {
     assert!(
         refused
             .to_string()
-            .contains("where 1 MB are free, and 8 MB were asked for. Free some space"),
+            .contains("which has 1 MB free, but 8 MB are required. Free some space"),
         "{refused}"
     );
     assert!(matches!(reason_of(refused), Reason::NoSpace { .. }));

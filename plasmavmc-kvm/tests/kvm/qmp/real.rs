@@ -175,5 +175,5 @@ async fn a_monitor_is_reached_through_a_path_of_any_length() {
 async fn nothing_greets_where_nothing_listens() {
     let directory = tempfile::tempdir().unwrap();
     let error = connect(&directory.path().join("qmp.sock"), SOON).await.unwrap_err();
-    assert!(error.to_string().contains("there is no socket"), "{error}");
+    assert!(error.to_string().contains("not found; its process"), "{error}");
 }

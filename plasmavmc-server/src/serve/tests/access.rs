@@ -128,7 +128,10 @@ async fn every_method_has_a_line_in_the_table_and_every_role_may_do_what_it_says
                 Needs::Role(needed) => role >= needed,
             };
             assert_eq!(answer.contains("reached"), may, "{role} {path}: {answer}");
-            assert!(may || answer.contains("it needs the role"), "{role} {path}: {answer}");
+            assert!(
+                may || answer.contains("permission denied: the role"),
+                "{role} {path}: {answer}"
+            );
             assert!(!answer.contains("--role admin"), "{role} {path}: {answer}");
         }
         let strange = ask(address, path, "admin.wrong").await;
@@ -318,7 +321,7 @@ async fn hosts_root_and_users_are_recognized_and_a_deleted_user_is_refused_at_on
     let token = clusters.create_token(CreateTokenRequest::default()).await.unwrap();
     let of_host: Invitation = token.into_inner().invitation.parse().unwrap();
     let mixed_up = who(&outside, Some(&of_host)).await.unwrap_err();
-    assert!(mixed_up.message().contains("is for a host"), "{mixed_up}");
+    assert!(mixed_up.message().contains("is for joining a host"), "{mixed_up}");
 
     let watch = with_login(WatchVmsRequest::default(), Some(&alice));
     let watch = VmServiceClient::new(outside.clone()).watch_vms(watch).await;

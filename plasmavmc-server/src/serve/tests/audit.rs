@@ -87,7 +87,8 @@ async fn admins_see_who_changed_what_and_who_was_refused() {
     }
     vms.create_vm(create("db")).await.unwrap();
     let refused = next(&mut by_alice).await;
-    let expected = "call.refused: alice (127.0.0.1) called DeleteUser, and was refused: alice may not do this";
+    let expected = "call.refused: alice (127.0.0.1) called DeleteUser, and was refused: permission denied: \
+         the role admin is required, but alice has";
     assert!(refused.starts_with(expected), "{refused}");
     assert_eq!(next(&mut by_alice).await, made("alice", "CreateVm db"));
 

@@ -24,8 +24,8 @@ const SECTOR_BYTES: u64 = 512;
 const ISO_DESCRIPTOR: u64 = 16 * 2048 + 1;
 /// ISO 9660, and UDF alone.
 const ISO_WORDS: [&[u8]; 2] = [b"CD001", b"BEA01"];
-const NEEDS_OTHERS: &str = "An image has to be complete: where the other files are, make one with \
-                            `qemu-img convert -O qcow2 OLD NEW`";
+const NEEDS_OTHERS: &str = "An image must be self-contained: run `qemu-img convert -O qcow2 OLD NEW` where the other \
+     files are available";
 
 /// What files begin with: the place of a word, the word, and what such a file is.
 const KINDS: [(usize, &[u8], &str); 17] = [
@@ -36,18 +36,18 @@ const KINDS: [(usize, &[u8], &str); 17] = [
     (
         0,
         b"# Disk DescriptorFile",
-        "only the description of a disk whose data is in other files",
+        "only the descriptor of a disk whose data is in other files",
     ),
-    (0, b"COWD", "one part of a VMware disk in several files"),
+    (0, b"COWD", "one part of a multi-file VMware disk"),
     (
         0,
         b"conectix",
-        "a VHD: turn it into a qcow2 with `qemu-img convert -f vpc -O qcow2 OLD NEW`",
+        "a VHD: convert it to qcow2 with `qemu-img convert -f vpc -O qcow2 OLD NEW`",
     ),
     (
         0,
         b"QED\0",
-        "a QED: turn it into a qcow2 with `qemu-img convert -f qed -O qcow2 OLD NEW`",
+        "a QED: convert it to qcow2 with `qemu-img convert -f qed -O qcow2 OLD NEW`",
     ),
     (0, b"LUKS\xba\xbe", "encrypted"),
     (0, b"\x1f\x8b", "compressed with gzip: unpack it first"),
@@ -56,12 +56,8 @@ const KINDS: [(usize, &[u8], &str); 17] = [
     (0, b"BZh", "compressed with bzip2: unpack it first"),
     (0, b"PK\x03\x04", "a zip archive: unpack it first"),
     (257, b"ustar", "a tar archive, such as an OVA: unpack it first"),
-    (0, b"<", "a web page: its address is not that of the image"),
-    (
-        0,
-        b"version https://git-lfs",
-        "a pointer of Git LFS, and not the image itself",
-    ),
+    (0, b"<", "a web page: the URL does not point to the image"),
+    (0, b"version https://git-lfs", "a Git LFS pointer, not the image itself"),
 ];
 
 /// A file that anybody may have made.
@@ -95,7 +91,7 @@ impl Untrusted {
             .metadata()
             .map_err(|source| ImportError::io("read", path, source))?;
         if !metadata.is_file() {
-            return Err(refused("is no file"));
+            return Err(refused("is not a regular file"));
         }
         Ok(Self {
             file,
@@ -128,18 +124,15 @@ impl Untrusted {
             (Some("vhdx"), SourceFormat::Vhdx) => vhdx::check(self),
             (Some("vdi"), SourceFormat::Vdi) => vdi::check(self),
             (found, _) => {
-                let found = found.unwrap_or("something else");
-                Err(refused(format!("was said to be {format}, but is {found}")))
+                let found = found.unwrap_or("in another format");
+                Err(refused(format!("was specified as {format}, but is {found}")))
             }
         }
     }
 
     fn check_raw(&self) -> Result<(), ImportError> {
         if !self.bytes.is_multiple_of(SECTOR_BYTES) {
-            let problem = format!(
-                "has {} bytes, which is no whole number of sectors: part of it is missing",
-                self.bytes
-            );
+            let problem = format!("is truncated: {} bytes is not a whole number of sectors", self.bytes);
             return Err(refused(problem));
         }
         check_size(self.bytes)
@@ -149,7 +142,7 @@ impl Untrusted {
         let descriptor = self.read(ISO_DESCRIPTOR, ISO_WORDS[0].len())?;
         if !ISO_WORDS.contains(&descriptor.0.as_slice()) {
             return Err(refused(
-                "was said to be iso, but has neither the file system of a CD (ISO 9660) nor that of a DVD (UDF)",
+                "was specified as iso, but has no CD (ISO 9660) or DVD (UDF) file system",
             ));
         }
         self.check_raw()
@@ -167,7 +160,7 @@ impl Part {
         let found = self.0.get(at..).and_then(|rest| rest.first_chunk::<N>());
         found
             .copied()
-            .ok_or_else(|| refused("is cut off: a part of its header is missing"))
+            .ok_or_else(|| refused("is truncated: the header is incomplete"))
     }
 
     fn be32(&self, at: usize) -> Result<u32, ImportError> {
@@ -190,12 +183,12 @@ impl Part {
 /// Checks the size that a disk says it has.
 fn check_size(bytes: u64) -> Result<(), ImportError> {
     match bytes {
-        0 => Err(refused("is a disk without any space")),
+        0 => Err(refused("has a virtual size of zero")),
         1..=MAX_DISK_BYTES => Ok(()),
         _ => {
             let (said, most) = (bytes >> 40, MAX_DISK_BYTES >> 40);
             Err(refused(format!(
-                "says that its disk has {said} TiB, and {most} TiB is the most"
+                "has a virtual size of {said} TiB, but the maximum is {most} TiB"
             )))
         }
     }
@@ -207,6 +200,8 @@ fn check_table(file: &Untrusted, name: &str, start: u64, bytes: u64) -> Result<(
     if is_inside {
         Ok(())
     } else {
-        Err(refused(format!("is damaged or cut off: its {name} is not in the file")))
+        Err(refused(format!(
+            "is damaged or truncated: its {name} is outside the file"
+        )))
     }
 }

@@ -17,33 +17,35 @@ pub(super) fn check(file: &Untrusted) -> Result<u64, ImportError> {
     let header = match Qcow2Header::read(&head.0) {
         Some(Ok(header)) => header,
         Some(Err(problem)) => return Err(refused(format!("is damaged: {problem}"))),
-        None => return Err(refused("is no qcow2 image")),
+        None => return Err(refused("is not a qcow2 image")),
     };
     if let Some(backing) = &header.backing {
         return Err(refused(format!(
-            "needs another file, its backing file {backing:?}. {NEEDS_OTHERS}"
+            "depends on the backing file {backing:?}. {NEEDS_OTHERS}"
         )));
     }
     if header.has_external_data {
-        return Err(refused(format!("keeps its data in another file. {NEEDS_OTHERS}")));
+        return Err(refused(format!("uses an external data file. {NEEDS_OTHERS}")));
     }
     if header.is_encrypted {
         return Err(refused("is encrypted: decrypt it first"));
     }
     if header.is_corrupt {
         return Err(refused(
-            "is damaged: QEMU marked it so. `qemu-img check -r all` may repair it",
+            "is damaged: QEMU marked it as corrupt. Try to repair it with `qemu-img check -r all`",
         ));
     }
     check_size(header.size_bytes)?;
     // The header of version 2 ends before its features.
     let features = if head.be32(4)? < 3 { 0 } else { head.be64(72)? };
     if features & !KNOWN_FEATURES != 0 {
-        return Err(refused(format!("needs features of a newer QEMU ({features:#x})")));
+        return Err(refused(format!("requires features of a newer QEMU ({features:#x})")));
     }
     let cluster_bits = head.be32(20)?;
     if !CLUSTER_BITS.contains(&cluster_bits) {
-        return Err(refused(format!("is damaged: its clusters have 2^{cluster_bits} bytes")));
+        return Err(refused(format!(
+            "is damaged: invalid cluster size of 2^{cluster_bits} bytes"
+        )));
     }
     match head.be32(60)? {
         0 => {}
@@ -56,10 +58,10 @@ pub(super) fn check(file: &Untrusted) -> Result<u64, ImportError> {
     let bytes_of_entry = 1 << (2 * cluster_bits - entry_bits);
     let entries = u64::from(head.be32(36)?);
     if entries < header.size_bytes.div_ceil(bytes_of_entry) {
-        return Err(refused("is damaged: its table of clusters is too short for its disk"));
+        return Err(refused("is damaged: its L1 table is too short for the disk size"));
     }
-    check_table(file, "table of clusters", head.be64(40)?, entries * 8)?;
+    check_table(file, "L1 table", head.be64(40)?, entries * 8)?;
     let counts_bytes = u64::from(head.be32(56)?) << cluster_bits;
-    check_table(file, "table of reference counts", head.be64(48)?, counts_bytes)?;
+    check_table(file, "refcount table", head.be64(48)?, counts_bytes)?;
     Ok(header.size_bytes)
 }

@@ -14,21 +14,21 @@ pub(super) fn check(file: &Untrusted) -> Result<(), ImportError> {
     if version != VERSION {
         let (major, minor) = (version >> 16, version & 0xffff);
         return Err(refused(format!(
-            "has version {major}.{minor} of the VDI format, and only 1.1 can be read"
+            "uses VDI version {major}.{minor}, but only 1.1 is supported"
         )));
     }
     let is_complete = matches!(head.le32(76)?, DYNAMIC | FIXED);
     // The ids of the disks that it was made of.
     if !is_complete || head.array::<32>(424)? != [0; 32] {
         return Err(refused(format!(
-            "is a snapshot, which needs the disk that it was made of. {NEEDS_OTHERS}"
+            "is a snapshot that depends on a parent disk. {NEEDS_OTHERS}"
         )));
     }
     let size_bytes = head.le64(368)?;
     check_size(size_bytes)?;
     let blocks = u64::from(head.le32(384)?);
     if blocks < size_bytes.div_ceil(BLOCK_BYTES) {
-        return Err(refused("is damaged: its table of blocks is too short for its disk"));
+        return Err(refused("is damaged: its block map is too short for the disk size"));
     }
-    check_table(file, "table of blocks", head.le32(340)?.into(), blocks * 4)
+    check_table(file, "block map", head.le32(340)?.into(), blocks * 4)
 }

@@ -40,7 +40,7 @@ pub(super) fn check(file: &Untrusted) -> Result<(), ImportError> {
         file.read(start.saturating_add(offset.into()), 8)
     };
     if item(PARAMETERS)?.le32(4)? & HAS_PARENT != 0 {
-        let problem = format!("is a differencing disk, which needs the disk that it was made of. {NEEDS_OTHERS}");
+        let problem = format!("is a differencing disk that depends on a parent disk. {NEEDS_OTHERS}");
         return Err(refused(problem));
     }
     check_size(item(DISK_SIZE)?.le64(0)?)
@@ -51,5 +51,5 @@ fn entry(table: &Part, first: usize, id: [u8; 16]) -> Result<usize, ImportError>
     let entries = table.0.get(first..).unwrap_or_default().chunks_exact(32);
     let found = entries.enumerate().find(|(_, entry)| entry.starts_with(&id));
     let place = found.map(|(index, _)| first + index * 32);
-    place.ok_or_else(|| refused("is damaged or cut off: its table of contents is not complete"))
+    place.ok_or_else(|| refused("is damaged or truncated: its region or metadata table is incomplete"))
 }

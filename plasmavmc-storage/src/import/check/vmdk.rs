@@ -23,7 +23,7 @@ pub(super) fn check(file: &Untrusted) -> Result<(), ImportError> {
     if head.le64(56)? == AT_END {
         let end = file.read(file.bytes.saturating_sub(2 * SECTOR_BYTES), SECTOR_BYTES as usize)?;
         if end.le64(12)? != sectors {
-            return Err(refused("is damaged or cut off: its end does not match its beginning"));
+            return Err(refused("is damaged or truncated: its footer does not match its header"));
         }
     }
     check_size(sectors.saturating_mul(SECTOR_BYTES))?;
@@ -41,20 +41,16 @@ fn check_description(text: &str) -> Result<(), ImportError> {
     let parent = value("parentCID").unwrap_or(NO_PARENT);
     if !parent.eq_ignore_ascii_case(NO_PARENT) || text.contains("parentFileNameHint") {
         return Err(refused(format!(
-            "is a snapshot, which needs the disk that it was made of. {NEEDS_OTHERS}"
+            "is a snapshot that depends on a parent disk. {NEEDS_OTHERS}"
         )));
     }
     match value("createType") {
         Some("monolithicSparse" | "streamOptimized") => {}
         Some(other) => {
-            return Err(refused(format!(
-                "is a disk in several files ({other:?}). {NEEDS_OTHERS}"
-            )));
+            return Err(refused(format!("is a multi-file disk ({other:?}). {NEEDS_OTHERS}")));
         }
         None => {
-            return Err(refused(format!(
-                "is one part of a disk in several files. {NEEDS_OTHERS}"
-            )));
+            return Err(refused(format!("is one part of a multi-file disk. {NEEDS_OTHERS}")));
         }
     }
     let is_extent = |line: &&str| {

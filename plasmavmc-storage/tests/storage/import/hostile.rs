@@ -40,28 +40,28 @@ async fn a_qcow2_image_that_needs_or_claims_more_than_its_file_is_refused() {
     let with = |offset, value: u32| spoilt(&good, offset, &value.to_be_bytes());
     let with_long = |offset, value: u64| spoilt(&good, offset, &value.to_be_bytes());
     let files = [
-        ("its backing file \"/etc/shadow\"", on("/etc/shadow")),
-        ("its backing file \"../../../etc/shadow\"", on("../../../etc/shadow")),
+        ("the backing file \"/etc/shadow\"", on("/etc/shadow")),
+        ("the backing file \"../../../etc/shadow\"", on("../../../etc/shadow")),
         (
-            "its backing file \"json:",
+            "the backing file \"json:",
             on("json:{\"driver\":\"nbd\",\"host\":\"localhost\"}"),
         ),
-        ("its backing file \"nbd://localhost/x\"", on("nbd://localhost/x")),
-        ("the name of its backing file lies outside", with_long(8, 1 << 40)),
-        ("keeps its data in another file", with_long(72, 1 << 2)),
+        ("the backing file \"nbd://localhost/x\"", on("nbd://localhost/x")),
+        ("the name of its backing file is outside", with_long(8, 1 << 40)),
+        ("uses an external data file", with_long(72, 1 << 2)),
         ("is encrypted", with(32, 1)),
-        ("QEMU marked it so", with_long(72, 1 << 1)),
+        ("QEMU marked it as corrupt", with_long(72, 1 << 1)),
         ("features of a newer QEMU (0x8000)", with_long(72, 1 << 15)),
         ("version is neither 2 nor 3", with(4, 99)),
-        ("its header is cut off", good[..20].to_vec()),
-        ("says that its disk has 1048576 TiB", with_long(24, 1 << 60)),
-        ("a disk without any space", with_long(24, 0)),
-        ("its clusters have 2^63 bytes", with(20, 63)),
+        ("its header is truncated", good[..20].to_vec()),
+        ("has a virtual size of 1048576 TiB", with_long(24, 1 << 60)),
+        ("a virtual size of zero", with_long(24, 0)),
+        ("cluster size of 2^63 bytes", with(20, 63)),
         ("contains 7 snapshots", with(60, 7)),
-        ("its table of clusters is too short", with_long(24, 1 << 40)),
-        ("its table of clusters is not in the file", with_long(40, u64::MAX)),
-        ("its table of clusters is not in the file", with(36, u32::MAX)),
-        ("its table of reference counts is not in the file", with(56, u32::MAX)),
+        ("its L1 table is too short", with_long(24, 1 << 40)),
+        ("its L1 table is outside the file", with_long(40, u64::MAX)),
+        ("its L1 table is outside the file", with(36, u32::MAX)),
+        ("its refcount table is outside the file", with(56, u32::MAX)),
     ];
     check(SourceFormat::Qcow2, files).await;
 }
@@ -104,18 +104,15 @@ async fn a_vmdk_disk_that_is_not_complete_in_its_file_is_refused() {
     };
     let files = [
         ("keeps its data in other files", with(12, 0)),
-        ("says that its disk has 524288 TiB", with(12, 1 << 50)),
-        ("its end does not match its beginning", with(56, u64::MAX)),
+        ("has a virtual size of 524288 TiB", with(12, 1 << 50)),
+        ("its footer does not match its header", with(56, u64::MAX)),
         ("is a snapshot", described("parentCID=ffffffff", "parentCID=12345678")),
         (
             "is a snapshot",
             described("version=1", "version=1\nparentFileNameHint=\"/etc/shadow\""),
         ),
-        ("in several files (\"vmfs\")", described("monolithicSparse", "vmfs")),
-        (
-            "is one part of a disk in several files",
-            described("createType", "type"),
-        ),
+        ("multi-file disk (\"vmfs\")", described("monolithicSparse", "vmfs")),
+        ("is one part of a multi-file disk", described("createType", "type")),
         (
             "keeps its data in another file: \"RW 16384 FLAT",
             described("SPARSE \"image\"", "FLAT \"/etc/shadow\" 0"),
@@ -125,10 +122,10 @@ async fn a_vmdk_disk_that_is_not_complete_in_its_file_is_refused() {
             described("RW 16384", "RW 8 SPARSE \"/etc/shadow\"\nRW 16384"),
         ),
         (
-            "is only the description of a disk",
+            "is only the descriptor of a disk",
             b"# Disk DescriptorFile\nversion=1\nRW 8 FLAT \"/etc/shadow\" 0\n".to_vec(),
         ),
-        ("is one part of a VMware disk", b"COWD\x01\0\0\0".to_vec()),
+        ("is one part of a multi-file VMware disk", b"COWD\x01\0\0\0".to_vec()),
     ];
     check(SourceFormat::Vmdk, files).await;
 }
@@ -147,16 +144,16 @@ async fn a_vhdx_or_vdi_disk_that_needs_another_or_is_damaged_is_refused() {
             "it has no valid header",
             spoilt(&with(64 * KIB, b"HEAD"), 128 * KIB, b"HEAD"),
         ),
-        ("its table of contents is not complete", with(192 * KIB, &[0; 128])),
+        ("its region or metadata table is incomplete", with(192 * KIB, &[0; 128])),
         (
-            "its table of contents is not complete",
+            "its region or metadata table is incomplete",
             with(192 * KIB + 64, &[0xff; 8]),
         ),
         (
-            "says that its disk has 1048576 TiB",
+            "has a virtual size of 1048576 TiB",
             with(METADATA + 64 * KIB + 8, &(1u64 << 60).to_le_bytes()),
         ),
-        ("is cut off", good[..65 * KIB].to_vec()),
+        ("is truncated", good[..65 * KIB].to_vec()),
     ];
     check(SourceFormat::Vhdx, files).await;
 
@@ -165,10 +162,10 @@ async fn a_vhdx_or_vdi_disk_that_needs_another_or_is_damaged_is_refused() {
     let files = [
         ("is a snapshot", with(76, 4)),
         ("is a snapshot", with(440, 1)),
-        ("has version 2.1 of the VDI format", with(68, 0x0002_0001)),
-        ("says that its disk has 1048576 TiB", with(372, 1 << 28)),
-        ("its table of blocks is too short", with(384, 1)),
-        ("its table of blocks is not in the file", with(340, u32::MAX)),
+        ("uses VDI version 2.1", with(68, 0x0002_0001)),
+        ("has a virtual size of 1048576 TiB", with(372, 1 << 28)),
+        ("its block map is too short", with(384, 1)),
+        ("its block map is outside the file", with(340, u32::MAX)),
     ];
     check(SourceFormat::Vdi, files).await;
 }
@@ -177,9 +174,9 @@ async fn a_vhdx_or_vdi_disk_that_needs_another_or_is_damaged_is_refused() {
 async fn what_is_no_image_or_another_one_than_was_said_is_refused() {
     let archive = spoilt(&[b'a'; 1024], 257, b"ustar");
     let files = [
-        ("a disk without any space", Vec::new()),
-        ("no whole number of sectors", vec![7; 513]),
-        ("was said to be raw, but is qcow2", created(&["-f", "qcow2"])),
+        ("a virtual size of zero", Vec::new()),
+        ("not a whole number of sectors", vec![7; 513]),
+        ("was specified as raw, but is qcow2", created(&["-f", "qcow2"])),
         ("is vhdx", created(&["-f", "vhdx"])),
         ("compressed with gzip: unpack it first", b"\x1f\x8b\x08".to_vec()),
         ("compressed with xz: unpack it first", b"\xfd7zXZ\0".to_vec()),
@@ -189,13 +186,13 @@ async fn what_is_no_image_or_another_one_than_was_said_is_refused() {
     check(SourceFormat::Raw, files).await;
     check(
         SourceFormat::Qcow2,
-        [("was said to be qcow2, but is something else", vec![7; 512])],
+        [("was specified as qcow2, but is in another format", vec![7; 512])],
     )
     .await;
     let place = Place::new();
     for path in [place.pool().as_path(), Path::new("/dev/zero")] {
         let refused = place.import(path, SourceFormat::Raw).await.unwrap_err();
-        assert!(refused.to_string().contains("is no file"), "{refused}");
+        assert!(refused.to_string().contains("is not a regular file"), "{refused}");
     }
 }
 
@@ -204,10 +201,10 @@ async fn an_iso_image_has_the_file_system_of_a_disc_and_nothing_else() {
     let mut disc = vec![0; 20 * 2048];
     disc[32_769..32_774].copy_from_slice(b"CD001");
     let files = [
-        ("neither the file system of a CD (ISO 9660)", vec![0; 20 * 2048]),
-        ("neither the file system of a CD (ISO 9660)", disc[..32_772].to_vec()),
-        ("part of it is missing", disc[..disc.len() - 1].to_vec()),
-        ("was said to be iso, but is qcow2", spoilt(&disc, 0, b"QFI\xfb")),
+        ("has no CD (ISO 9660)", vec![0; 20 * 2048]),
+        ("has no CD (ISO 9660)", disc[..32_772].to_vec()),
+        ("is truncated", disc[..disc.len() - 1].to_vec()),
+        ("was specified as iso, but is qcow2", spoilt(&disc, 0, b"QFI\xfb")),
     ];
     check(SourceFormat::Iso, files).await;
 }

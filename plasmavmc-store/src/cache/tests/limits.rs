@@ -101,7 +101,7 @@ async fn nothing_is_written_into_a_format_that_is_not_known() {
         .unwrap_err()
         .to_string();
     assert!(
-        refused.contains("format 3 is not known") && refused.contains("update this host"),
+        refused.contains("format 3 is not supported") && refused.contains("update this host"),
         "{refused}"
     );
 }

@@ -66,7 +66,7 @@ impl SpecReader<'_> {
     }
 
     fn address(&mut self, field: &str, text: &str) -> Option<Ipv4Addr> {
-        let malformed = |_| Invalid::whole("address", format!("{text:?} is no IPv4 address"));
+        let malformed = |_| Invalid::whole("address", format!("{text:?} is not an IPv4 address"));
         let given = (!text.is_empty()).then(|| text.parse().map_err(malformed))?;
         self.checks.take(field, given)
     }
@@ -93,7 +93,7 @@ impl SpecReader<'_> {
                 }
             }
             None => {
-                self.checks.refuse(field, "is missing: give a volume or a path");
+                self.checks.refuse(field, "is missing: specify a volume or a path");
                 self.some_location()
             }
         }
@@ -176,12 +176,12 @@ impl SpecReader<'_> {
             }
             Some(Network::User(true)) => Some(NicNetwork::User),
             Some(Network::User(false)) => {
-                let problem = "is false, which plugs it into nothing: give named, bridge or user = true";
+                let problem = "is false, which selects no network: specify named, bridge or user = true";
                 self.checks.refuse(format!("{field}.user"), problem);
                 Some(NicNetwork::User)
             }
             None => {
-                let problem = "is plugged into nothing: give named, bridge or user = true";
+                let problem = "is missing: specify named, bridge or user = true";
                 self.checks.refuse(field, problem);
                 Some(NicNetwork::User)
             }

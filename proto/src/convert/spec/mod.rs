@@ -27,7 +27,10 @@ pub fn refuse_large(spec: &api::VmSpec) -> Result<(), Invalid> {
     let problem = if bytes > MAX_SPEC_BYTES {
         format!("has {bytes} bytes, at most {MAX_SPEC_BYTES} are allowed")
     } else if devices > MAX_DEVICES {
-        format!("has {devices} disks, CD-ROM drives and network cards, which is more than any VM may have")
+        format!(
+            "has {devices} disks, CD-ROM drives and network cards, which exceeds the limit for a \
+             VM"
+        )
     } else {
         return Ok(());
     };
@@ -44,7 +47,7 @@ pub fn spec_from_api(
     refuse_large(&spec)?;
     let find = |text: &str| {
         let reference: VmRef = text.parse().map_err(|invalid: Invalid| invalid.to_string())?;
-        resolve(&reference).ok_or_else(|| format!("is {text}, and there is no such VM"))
+        resolve(&reference).ok_or_else(|| format!("refers to VM {text}, which does not exist"))
     };
     read::read(spec, &find, &mut || Some(new_mac()))
 }

@@ -281,7 +281,7 @@ impl SpecReader<'_> {
             return RestartPolicy::default();
         };
         if never {
-            let contradicts = || "is given, but restart.never says that there are none".to_owned();
+            let contradicts = || "cannot be combined with restart.never".to_owned();
             self.checks.require(tries == 0, "restart.tries", contradicts);
             self.checks.require(window_s == 0, "restart.window_s", contradicts);
             return RestartPolicy::Never;

@@ -288,7 +288,7 @@ fn numbers_that_mean_nothing_are_refused_by_name() {
     let mut unknown = smallest();
     unknown.ha = 3;
     let text = read(unknown).unwrap_err().to_string();
-    assert_eq!(text, "invalid VM spec: ha is 3, which means nothing to this version");
+    assert_eq!(text, "invalid VM spec: ha is 3, which is not supported by this version");
 }
 
 #[test]

@@ -113,7 +113,7 @@ async fn never_placed(cluster: &Cluster, client: &Persistent<'_>, case: &str, na
             .map_err(|error| error.to_string())?
             .map_err(|status| status.to_string())?;
         let mine = open.into_iter().find(|operation| operation.vm_id == life.id);
-        mine.filter(|operation| operation.step.contains("no host fits"))
+        mine.filter(|operation| operation.step.contains("no suitable host"))
             .ok_or("it does not say why")
             .map_err(str::to_owned)
     })

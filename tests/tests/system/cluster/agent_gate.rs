@@ -40,7 +40,7 @@ fn graceful_actions_need_an_agent_that_answers_and_refuse_without_one() {
             .await?;
         refuses(&client, &mute.id).await?;
         ensure!(client.get(&mute.id).await?.state() == State::Running, "it was touched");
-        done(&client.stop(&mute.id, true).await?).context("pulling the plug")?;
+        done(&client.stop(&mute.id, true).await?).context("forcing power off")?;
         done(&client.delete(&mute.id, false).await?)?;
         cluster.until_no_debris(&client, SOON).await
     });

@@ -29,7 +29,7 @@ mod slow {
             "second",
             "plasmavmc backup plan set a-$vm --target $vm --vm $vm --no-test; soon says a-$vm plasmavmc backup list $vm --target $vm
              backs_up_again $vm; mv $vm $vm.away",
-            "Plan second made the last one",
+            "The last backup of plan second was",
         ),
         (
             "renamed",

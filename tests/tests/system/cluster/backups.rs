@@ -25,10 +25,10 @@ fn a_backup_reads_what_has_changed_and_brings_back_everything() {
     typed(
         false,
         r#"
-        refuses 'no backup target yet' plasmavmc backup create web
+        refuses 'no backup target is configured' plasmavmc backup create web
         plasmavmc backup target add nas $LAB/nas >key
         says 'confirm the key' plasmavmc cluster status
-        refuses 'does not open' plasmavmc backup target confirm nas <<<wrong
+        refuses 'wrong key' plasmavmc backup target confirm nas <<<wrong
         plasmavmc backup target confirm nas <key; [[ $(plasmavmc cluster status) != *confirm* ]]
 
         put web one; put web stays 20; put web goes 40
@@ -52,15 +52,15 @@ fn a_backup_reads_what_has_changed_and_brings_back_everything() {
         has web '' 50; has web '' 40; has web two; has web stays 20; [[ $(plasmavmc vm snapshot list web) != *lost* ]]
         plasmavmc vm snapshot revert web undo; has web three 50; says lost plasmavmc vm snapshot list web
         plasmavmc vm snapshot delete web undo; soon bash -c "! ls -A $POOL | grep -q replaced"
-        plasmavmc vm update web --set name=old; refuses 'now called old' plasmavmc backup restore web --yes
+        plasmavmc vm update web --set name=old; refuses 'now named old' plasmavmc backup restore web --yes
         plasmavmc vm update old --set name=web
         id=$(plasmavmc vm get web | grep '^id'); plasmavmc vm delete web --force
         plasmavmc backup restore web --start; has web two; [[ $(plasmavmc vm get web | grep '^id') == "$id" ]]
 
         # A damaged repository stops nothing, and leaves nothing.
         boot=$(guest web 'micro boot-id'); mv nas/data nas/gone; mkdir nas/data
-        refuses 'target fails|damaged' plasmavmc backup restore web
-        refuses 'damaged|target fails' plasmavmc backup target check nas; says 'check has failed' plasmavmc cluster status
+        refuses 'target error|damaged' plasmavmc backup restore web
+        refuses 'damaged|target error' plasmavmc backup target check nas; says 'check failed' plasmavmc cluster status
         rmdir nas/data; mv nas/gone nas/data; plasmavmc backup target check nas --read-data
         mv nas away; refuses 'no repository' plasmavmc backup create web; says 'no repository' plasmavmc backup status
         mv away nas; plasmavmc backup create web; [[ $(plasmavmc cluster status) != *@(failed|no repository)* ]]
@@ -72,8 +72,8 @@ fn a_backup_reads_what_has_changed_and_brings_back_everything() {
         mount -o remount,size=32M small; plasmavmc backup create web --target small
         plasmavmc backup target check small --read-data; umount small
 
-        refuses 'give its key' plasmavmc backup target add again $LAB/nas
-        refuses 'does not open' plasmavmc backup target add again $LAB/nas --key-file - <<<wrong
+        refuses 'specify its key' plasmavmc backup target add again $LAB/nas
+        refuses 'wrong key' plasmavmc backup target add again $LAB/nas --key-file - <<<wrong
         refuses 'no repository' plasmavmc backup target add again $LAB/typo --key-file key; [[ ! -e typo ]]"#,
     );
 }
@@ -87,12 +87,12 @@ mod slow {
             true,
             r#"
         plasmavmc backup target add nas $LAB/nas >key; plasmavmc vm start web --wait=agent
-        refuses 'no VM of this name' plasmavmc backup plan set nightly --vm none
+        refuses 'VM none, which does not exist' plasmavmc backup plan set nightly --vm none
         plasmavmc backup plan set nightly --keep-last 1 --keep-daily 0 --keep-weekly 0 --keep-monthly 0
-        soon says '1 known to boot' plasmavmc cluster status
+        soon says '1 restore-tested' plasmavmc cluster status
         soon bash -c '[[ $(plasmavmc vm list; ls '$POOL') != *backup-test* && $(ls '$POOL' | wc -l) == 3 ]]'
         says 'tpm-tpm2' restic --no-cache ls latest
-        refuses 'plan nightly writes' plasmavmc backup target remove nas
+        refuses 'in use by backup plan nightly' plasmavmc backup target remove nas
 
         # The plan makes up for the last backup, and keeps only that one of its own.
         planned=$(ls nas/snapshots); plasmavmc backup create web; plasmavmc backup create web
@@ -123,7 +123,7 @@ mod slow {
             cluster.lab()[2].power_cut()?;
             let restore = "soon refuses host-is-dead plasmavmc --timeout 5s backup restore shop
                  plasmavmc backup restore shop --host-is-dead; plasmavmc vm export shop out; says base head -c4 out/*.raw
-                 says team=blue plasmavmc vm get shop; says 'stays off' plasmavmc backup restore shop
+                 says team=blue plasmavmc vm get shop; says 'remains stopped' plasmavmc backup restore shop
                  plasmavmc vm start shop; plasmavmc vm update front --memory 96M";
             script(cluster, 0, restore).await.map(drop)
         });
@@ -142,7 +142,7 @@ mod slow {
 
         restic --no-cache check --read-data >/dev/null & restic=$!
         until [[ $(ls nas/locks | grep -v tmp) ]]; do :; done; kill -STOP $restic
-        refuses 'restic has locked it' plasmavmc backup create web; kill -CONT $restic; wait $restic
+        refuses 'locked by restic' plasmavmc backup create web; kill -CONT $restic; wait $restic
 
         guest web 'for at in 1 5 9 13 17 21 25 29; do dd if=/dev/urandom of=/dev/vda bs=4k seek=$((at * 256)) count=1 conv=fsync; done 2>/dev/null'
         says ' 2\.[0-9] MiB added' plasmavmc backup create web
@@ -156,7 +156,7 @@ mod slow {
         forge() { restic -q --no-cache backup --host web --tag vm=$(plasmavmc vm get web | awk '/^id/ {print $2}'),plan=nightly --time "$(date -d "$1" '+%F %T')" key; }
         expire="env RESTIC_PASSWORD=$(<key) ${SERVER%/*}/plasmavmc-backup expire nas --keep-last 1"
         forge '+1 minute'; says 'deleted: 0' $expire
-        forge '+2 months'; refuses 'has arrived at' $expire --keep-within 0; [[ $(ls nas/snapshots | wc -l) == 5 ]]"#,
+        forge '+2 months'; refuses 'was received at' $expire --keep-within 0; [[ $(ls nas/snapshots | wc -l) == 5 ]]"#,
         );
     }
 
@@ -174,9 +174,9 @@ mod slow {
         plasmavmc backup create web; restic --no-cache check --read-data
         refuses append-only plasmavmc backup delete $(ls nas/snapshots)
 
-        kill -STOP $rest; job=$(plasmavmc backup create web --no-wait); soon says 'opens target' plasmavmc op get $job
+        kill -STOP $rest; job=$(plasmavmc backup create web --no-wait); soon says 'opening backup target' plasmavmc op get $job
         put web two; plasmavmc vm snapshot create web meanwhile
-        kill -KILL $rest; refuses 'target fails' plasmavmc op wait $job; [[ $(ls nas/snapshots | wc -l) == 1 ]]
+        kill -KILL $rest; refuses 'target error' plasmavmc op wait $job; [[ $(ls nas/snapshots | wc -l) == 1 ]]
         # Retention has a key of its own. Backups that were made by hand stay.
         echo second >second; restic --no-cache key add --new-password-file second
         says 'deleted: 0' env RESTIC_PASSWORD=second ${SERVER%/*}/plasmavmc-backup expire $LAB/nas --keep-last 1
@@ -187,7 +187,7 @@ mod slow {
         soon bash -c '</dev/tcp/127.0.0.1/2022'
         far="plasmavmc backup target add far sftp://me@127.0.0.1:2022/vms --ssh-key client --known-hosts"
         refuses mismatch $far other.known; $far server.known
-        refuses 'several backup targets' plasmavmc backup create web
+        refuses 'multiple backup targets' plasmavmc backup create web
         plasmavmc backup create web --target far; plasmavmc backup restore web --target far --as copy --start; has copy two"#,
         );
     }

@@ -176,7 +176,7 @@ mod slow {
             // Longer than this test waits, so the guest cannot have been killed.
             let words = ["host", "prepare-shutdown", "--this-host", "--within", "1h"];
             let (is_done, said) = cluster.runs(0, &cli, &words, BOOT).await?;
-            ensure!(is_done && said.contains("still executing: 0"), "{said}");
+            ensure!(is_done && said.contains("still running: 0"), "{said}");
             until("its QEMU to end", SOON, async || match cluster.qemus(0).as_slice() {
                 [] => Ok(()),
                 left => Err(format!("{left:?}")),
@@ -205,15 +205,18 @@ mod slow {
             let cli = cluster.programs().cli.clone();
             let words = ["--timeout", "3s", "host", "prepare-shutdown", "--this-host"];
             let (is_done, said) = cluster.runs(leaves, &cli, &words, SOON).await?;
-            ensure!(is_done && said.contains("there is no quorum"), "{said}");
+            ensure!(is_done && said.contains("the cluster has no quorum"), "{said}");
 
             let server = cluster.programs().server.clone();
             let dir = cluster.dir(leaves).to_string_lossy().into_owned();
             let (is_done, said) = cluster.runs(leaves, &server, &["--dir", &dir, "end-vms"], SOON).await?;
-            ensure!(is_done && said.contains("killed what had not powered off: 1"), "{said}");
+            ensure!(
+                is_done && said.contains("killed 1 VM(s) that had not powered off"),
+                "{said}"
+            );
             ensure!(cluster.qemus(leaves).is_empty(), "{:?}", cluster.qemus(leaves));
             let (is_done, said) = cluster.runs(leaves, &server, &["--dir", &dir, "end-vms"], SOON).await?;
-            ensure!(is_done && said.contains("no QEMU was left"), "{said}");
+            ensure!(is_done && said.contains("no QEMU processes were running"), "{said}");
             let moved = until_elsewhere(&cluster, asked, &vm, SOON).await?;
             ensure!(moved.incarnation == vm.incarnation + 1, "{moved:?}");
             Ok(())

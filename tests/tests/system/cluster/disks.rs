@@ -80,17 +80,17 @@ fn a_vm_that_runs_gets_disks_and_cards_and_gives_them_back() {
             Ok(names.any(|name| name.contains(volume)))
         };
         let said = typed(&cluster, "vm update plugs --disk pool=default,size=8M --nic user").await?;
-        ensure!(!said.contains("next start"), "{said}");
+        ensure!(!said.contains("restart to apply"), "{said}");
         ensure!(opens("plugs-disk0")?, "QEMU does not have the disk");
         typed(&cluster, "vm update plugs --set disks[disk0].size_mb=16M").await?;
         let said = typed(&cluster, "vm update plugs --set disks[disk0].bandwidth_mb=50M").await?;
-        ensure!(!said.contains("next start"), "{said}");
+        ensure!(!said.contains("restart to apply"), "{said}");
         typed(&cluster, "vm update plugs --disk pool=default,size=8M").await?;
         ensure!(opens("plugs-disk1")?, "QEMU does not have the second disk");
         typed(&cluster, "vm update plugs --remove disk1 --remove net0").await?;
         ensure!(!opens("plugs-disk1")?, "QEMU still has the second disk");
         let said = typed(&cluster, "vm update plugs --memory 300M").await?;
-        ensure!(said.contains("counts from its next start: memory_mb"), "{said}");
+        ensure!(said.contains("restart to apply: memory_mb"), "{said}");
         // It is the first disk, so the guest may have booted from it.
         let said = typed(&cluster, "vm update plugs --remove disk0").await?;
         ensure!(said.contains("disks.disk0"), "{said}");
@@ -108,7 +108,7 @@ fn a_vm_that_runs_gets_disks_and_cards_and_gives_them_back() {
         typed(&cluster, "vm start plugs").await?;
         let shrunk = typed(&cluster, "vm update plugs --set disks[disk0].size_mb=8M").await;
         let refused = shrunk.err().context("it shrinks")?;
-        ensure!(format!("{refused:#}").contains("disks only grow"), "{refused:#}");
+        ensure!(format!("{refused:#}").contains("disks cannot shrink"), "{refused:#}");
         Ok(())
     });
 }
@@ -138,7 +138,7 @@ fn volumes_that_no_vm_has_any_more_are_shown_with_their_past_and_can_be_deleted(
         ensure!(refused.contains("vm update web --unprotected"), "{refused}");
 
         let kept = listed(&cluster, "old-disk0.").await?;
-        ensure!(kept[3] == "8M" && kept[5..8] == ["kept", "of", "old,"], "{kept:?}");
+        ensure!(kept[3] == "8M" && kept[5..8] == ["kept", "from", "old,"], "{kept:?}");
         typed(&cluster, &format!("volume delete default/{} --yes", kept[1])).await?;
         ensure!(listed(&cluster, "old-disk0.").await.is_err(), "it is still there");
 

@@ -69,7 +69,7 @@ fn a_port_that_something_else_on_the_host_has_is_a_warning_until_it_is_free() {
         let warns = async || {
             let hosts = client.list_hosts().await?;
             let mut warnings = hosts.iter().flat_map(|host| &host.warnings);
-            anyhow::Ok(warnings.any(|warning| warning.starts_with("port 8080 does not lead to VM web")))
+            anyhow::Ok(warnings.any(|warning| warning.starts_with("cannot forward port 8080 to VM web")))
         };
         until("the host to warn", SOON, async || {
             ensure!(warns().await?, "no warning");

@@ -98,7 +98,7 @@ async fn programs(cluster: &Cluster) -> Result<()> {
     one.and(two)?;
 
     let sleep = ["--timeout", "5s", "exec", "inside", "--", "/bin/sleep", "1000"];
-    says(cluster, &sleep, 6, "may still run").await
+    says(cluster, &sleep, 6, "might still be running").await
 }
 
 /// Asks the VM to stop gracefully, and returns the reason and the message of the refusal.
@@ -115,17 +115,23 @@ async fn refusal(client: &Client) -> Result<(String, String)> {
 async fn no_way_to_shut_down(cluster: &Cluster, client: &Client) -> Result<()> {
     let shell = |script| ["exec", "inside", "--", "/bin/sh", "-c", script];
     says(cluster, &shell("mv /bin/shutdown /bin/poweroff /data"), 0, "").await?;
-    says(cluster, &["status", "inside"], 1, "no program /sbin/shutdown").await?;
+    says(
+        cluster,
+        &["status", "inside"],
+        1,
+        "/sbin/shutdown, which the agent calls, was not found",
+    )
+    .await?;
     let (reason, message) = refusal(client).await?;
     ensure!(reason == "GUEST_CANNOT_SHUT_DOWN", "{reason}: {message}");
     says(cluster, &shell("mv /data/shutdown /data/poweroff /bin"), 0, "").await?;
-    says(cluster, &["status", "inside"], 0, "no systemd").await
+    says(cluster, &["status", "inside"], 0, "requires systemd").await
 }
 
 async fn silence(cluster: &Cluster) -> Result<()> {
     says(cluster, &["exec", "inside", "--", "/bin/micro", "mute"], 0, "").await?;
     until("the agent to fall silent", SOON, async || {
-        let status = says(cluster, &["status", "inside"], 1, "does not answer").await;
+        let status = says(cluster, &["status", "inside"], 1, "not responding").await;
         status.map_err(|error| error.to_string())
     })
     .await?;
@@ -153,10 +159,10 @@ mod slow {
             let answers = |vm: &plasmavmc_proto::api::Vm| vm.agent == "responding";
             client.until_vm(&vm.id, "the agent to answer", BOOT, answers).await?;
 
-            says(&cluster, &["status", "inside"], 0, "no systemd").await?;
-            says(&cluster, &["ensure", "inside"], 0, "no systemd").await?;
+            says(&cluster, &["status", "inside"], 0, "requires systemd").await?;
+            says(&cluster, &["ensure", "inside"], 0, "requires systemd").await?;
             says(&cluster, &["info", "inside"], 0, "PlasmaVMC micro guest").await?;
-            says(&cluster, &["doctor", "inside"], 0, "answers").await?;
+            says(&cluster, &["doctor", "inside"], 0, "  responding").await?;
             copies(&cluster).await?;
             programs(&cluster).await?;
             no_way_to_shut_down(&cluster, &client).await?;
@@ -165,7 +171,7 @@ mod slow {
             let is_helpful = message.contains("Repair the guest");
             ensure!(reason == "AGENT_SILENT" && is_helpful, "{reason}: {message}");
             client.stop(&vm.id, true).await?;
-            says(&cluster, &["status", "inside"], 4, "switched off").await
+            says(&cluster, &["status", "inside"], 4, "the VM is stopped").await
         });
     }
 }

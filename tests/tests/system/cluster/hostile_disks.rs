@@ -71,7 +71,7 @@ mod slow {
 
         # The replica is on this host, and is compared and opened again at the next start.
         new copied --prefer-host $OTHER --copies 2 --disk name=d,pool=default,size=8M
-        soon says 'data +protected' plasmavmc vm get copied; soon test -e $POOL/copied-d.*
+        soon says 'replicas +protected' plasmavmc vm get copied; soon test -e $POOL/copied-d.*
         plasmavmc vm stop copied --force
         plant $header $POOL/copied-d.*
         try vm start copied; try vm migrate copied $HERE --timeout 10s; try vm migrate copied $HERE --cold --timeout 10s

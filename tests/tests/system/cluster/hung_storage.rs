@@ -46,7 +46,7 @@ fn vms_elsewhere_start_at_once_and_those_on_it_when_it_answers() {
             ensure!(begun.elapsed() < Duration::from_secs(5), "it was held up");
             for vm in &vms {
                 let waits = |vm: &Vm| {
-                    vm.state() == State::Starting && vm.reason.contains("its pool shared has not answered since")
+                    vm.state() == State::Starting && vm.reason.contains("pool shared has not responded since")
                 };
                 client.until_vm(&vm.id, "it to wait for its pool", SOON, waits).await?;
             }

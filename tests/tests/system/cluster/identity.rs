@@ -231,14 +231,14 @@ async fn hosts_are_invited(cluster: &Cluster) -> Result<()> {
     let (start, _) = line.split_at(line.len() / 2);
     let (guess, foreign) = (guess.to_string(), foreign.to_string());
     for (wrong, says) in [
-        (start, "not the whole text"),
-        (guess.as_str(), "not one of this cluster"),
+        (start, "invitation is incomplete"),
+        (guess.as_str(), "not valid for this cluster"),
         (foreign.as_str(), "another cluster"),
     ] {
         not_admitted(second, wrong, says).await?;
     }
     join(second, &line).await?;
-    not_admitted(third, &line, "used up").await?;
+    not_admitted(third, &line, "no uses left").await?;
     join(third, &client.invitation(1).await?).await?;
     cluster.until_all_whole().await
 }

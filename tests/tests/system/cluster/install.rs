@@ -133,7 +133,7 @@ mod slow {
             let qemu = only_qemu(&cluster, &vm)?;
             let first = opened(qemu)?;
             let said = typed(&cluster, "vm update old --iso drivers").await?;
-            ensure!(!said.contains("next start"), "{said}");
+            ensure!(!said.contains("restart to apply"), "{said}");
             let second = opened(qemu)?;
             ensure!(
                 first.len() == 1 && second.len() == 1 && first != second,
@@ -144,7 +144,7 @@ mod slow {
             }
             until_left(&cluster, &second).await?;
             let said = typed(&cluster, "vm update old --eject cd0").await?;
-            ensure!(!said.contains("next start"), "{said}");
+            ensure!(!said.contains("restart to apply"), "{said}");
             ensure!(opened(qemu)?.is_empty(), "the disc is still in its drive");
             until_left(&cluster, &BTreeSet::new()).await
         });

@@ -61,7 +61,7 @@ mod slow {
             let host = cluster.host_called(&vm.host)?;
             let limit = ["vm", "update", "wired", "--set", "nics[net0].bandwidth_mb=10M"];
             let (is_done, said) = cluster.runs(outside, &cluster.programs().cli, &limit, SOON).await?;
-            ensure!(is_done && said.contains("waits for the next start"), "{said}");
+            ensure!(is_done && said.contains("pending until the next start"), "{said}");
             let served = reads(&cluster, outside).await?;
             let request = ConnectRequest {
                 id: vm.id.clone(),

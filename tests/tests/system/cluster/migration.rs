@@ -53,19 +53,19 @@ fn a_host_is_emptied_for_its_shutdown_and_filled_again() {
 
         // The VM whose disk would have to be copied does not wait for the end of this hour.
         let line = format!("host prepare-shutdown {from} --migrate-for 1h --within 1s");
-        typed(cluster, &line, true, "guest-0: it runs on").await?;
+        typed(cluster, &line, true, "guest-0: running on").await?;
         guest.settle(cluster).await?;
         guest.check().await?;
         ensure!(guest.vm.host != from && client.get("local").await?.state() == State::Stopped);
 
         typed(cluster, &format!("host activate {from}"), true, "").await?;
-        typed(cluster, "cluster balance", true, "the VM prefers that host").await?;
+        typed(cluster, "cluster balance", true, "preferred by affinity rules").await?;
         ensure!(client.get("guest-0").await?.host != from);
         typed(
             cluster,
             "cluster balance --apply",
             true,
-            &format!("guest-0: it runs on {from}"),
+            &format!("guest-0: running on {from}"),
         )
         .await?;
         typed(cluster, "cluster balance", true, "no migration").await?;
@@ -87,13 +87,13 @@ fn hosts_with_different_processors_exchange_vms_and_balance_themselves() {
         typed(cluster, "host get h1", true, "Westmere").await?;
         let vm = create(cluster, "usual", "").await?;
         typed(cluster, "vm update usual --prefer-host h3", true, "").await?;
-        typed(cluster, "cluster balance --per-hour 1", true, "balances itself").await?;
+        typed(cluster, "cluster balance --per-hour 1", true, "balancing is enabled").await?;
         let has_moved = |vm: &Vm| vm.host == "h3" && vm.state() == State::Running;
         cluster
             .client(0)?
             .until_vm(&vm.id, "to move", SETTLES, has_moved)
             .await?;
-        typed(cluster, "vm explain usual", true, "the VM prefers that host").await?;
+        typed(cluster, "vm explain usual", true, "preferred by affinity rules").await?;
         let there = qemus_of(cluster, 2, &vm.id);
         let arguments = std::fs::read_to_string(format!("/proc/{}/cmdline", there[0]))?;
         ensure!(arguments.contains("-cpu\0Westmere"), "{arguments}");
@@ -103,7 +103,7 @@ fn hosts_with_different_processors_exchange_vms_and_balance_themselves() {
             cluster,
             "vm migrate all-features h3",
             false,
-            "another cpu.model than max",
+            "cpu.model (currently max)",
         )
         .await
     });
@@ -143,7 +143,7 @@ fn a_connection_between_guests_of_a_private_network_follows_the_one_that_moves()
         until("the connection", SETTLES, hears).await?;
         for step in 1..=HOSTS {
             let to = cluster.name((from + step) % HOSTS);
-            typed(cluster, &format!("vm migrate two {to}"), true, "it runs on").await?;
+            typed(cluster, &format!("vm migrate two {to}"), true, "running on").await?;
             until("the same connection", SETTLES, hears).await?;
         }
         Ok(())
@@ -156,9 +156,9 @@ fn a_vm_stays_if_the_destination_cannot_take_its_disks() {
         let vm = create(cluster, "db", "--disk pool=default,size=8M --copies 1").await?;
         // A file where the copy needs a directory.
         std::fs::write(cluster.own_pool(1).join(format!(".copy.{}", vm.id)), "")?;
-        typed(cluster, "vm migrate db h2", false, "the copies of its disks").await?;
+        typed(cluster, "vm migrate db h2", false, "disk replication").await?;
         ensure!(cluster.client(0)?.get("db").await?.pid == vm.pid);
-        typed(cluster, "vm migrate db h3", true, "it runs on h3")
+        typed(cluster, "vm migrate db h3", true, "running on h3")
             .await
             .map(drop)
     });
@@ -186,7 +186,7 @@ mod slow {
             };
             let id = slowly().await?;
             for line in [format!("vm migrate {name}"), format!("vm pause {name}")] {
-                typed(cluster, &line, false, "under way").await?;
+                typed(cluster, &line, false, "in progress").await?;
             }
             typed(
                 cluster,
@@ -255,12 +255,12 @@ mod slow {
             typed(cluster, "vm migrate diskless h1", false, "is on h1 already").await?;
             typed(cluster, "vm migrate diskless h9", false, "h9").await?;
             typed(cluster, "host drain h3", true, "draining").await?;
-            typed(cluster, "vm migrate diskless h3", false, "h3: it is being drained").await?;
+            typed(cluster, "vm migrate diskless h3", false, "h3: draining").await?;
 
             let said = typed(cluster, "host drain h1", false, "still has 4 VMs").await?;
             for why in [
-                "the VM is bound to h1",
-                "on the bus virtio_blk",
+                "the VM is pinned to h1",
+                "virtio_blk volumes in local pools",
                 "resume it first",
                 "restart it first",
             ] {
@@ -268,8 +268,8 @@ mod slow {
             }
             typed(cluster, "host activate h3", true, "").await?;
             for (name, _) in moving {
-                ensure!(said.contains(&format!("{name}: it runs on h2")), "{said}");
-                typed(cluster, &format!("vm migrate {name} h3"), true, "it runs on h3").await?;
+                ensure!(said.contains(&format!("{name}: running on h2")), "{said}");
+                typed(cluster, &format!("vm migrate {name} h3"), true, "running on h3").await?;
             }
             Ok(())
         });
@@ -300,7 +300,7 @@ mod slow {
             let data = vec![1; DATA_MB << 20];
             File::options().write(true).open(&files(0)?[0])?.write_all(&data)?;
             std::fs::write(cluster.own_pool(1).join("ballast"), &data)?;
-            typed(cluster, "vm migrate large h2", false, "too little space").await?;
+            typed(cluster, "vm migrate large h2", false, "insufficient space").await?;
             until("the empty copy to be deleted", SETTLES, async || {
                 ensure!(files(1)?.is_empty());
                 Ok(())
@@ -308,7 +308,7 @@ mod slow {
             .await?;
             let stays = cluster.client(0)?.get(&vm.id).await?;
             ensure!((stays.state(), stays.pid) == (State::Running, vm.pid), "{stays:?}");
-            typed(cluster, "vm migrate large h3", true, "it runs on h3").await
+            typed(cluster, "vm migrate large h3", true, "running on h3").await
         });
         outcome.unwrap();
     }
@@ -325,12 +325,12 @@ mod slow {
                 cluster,
                 &format!("vm migrate guest-0 {third} --cold"),
                 false,
-                "copies no disks",
+                "does not copy disks",
             )
             .await?;
             guest.check().await?;
 
-            typed(cluster, "vm migrate guest-0 --cold", true, "start guest-0: it runs").await?;
+            typed(cluster, "vm migrate guest-0 --cold", true, "start guest-0: running").await?;
             guest.settle(cluster).await?;
             ensure!(guest.vm.host == cluster.name(replica) && guest.journal.said().boots == 2);
 
@@ -366,7 +366,7 @@ mod slow {
                 cluster,
                 &format!("vm migrate win {}", cluster.name(to)),
                 true,
-                "it runs on",
+                "running on",
             )
             .await?;
             ensure!(has_entries(to), "the boot entries are lost");

@@ -65,11 +65,11 @@ variant 103 's/size=64M/size=32M/'; refuses 'larger|beyond' plasmavmc import pro
 refuses 'pool' plasmavmc import proxmox root@pve 100 --pool none
 [[ $(<pve/calls) != *shutdown* ]]
 
-touch pve/moves; refuses 'has changed the disks' plasmavmc import proxmox root@pve 100
+touch pve/moves; refuses 'disk configuration of the source VM changed' plasmavmc import proxmox root@pve 100
 rm pve/moves; sed -i s/:disk-9/:disk-0/ pve/qemu-server/100.conf
 
 # If the second pass fails, the original runs again, and nothing remains here.
-touch pve/breaks; refuses 'is started again' plasmavmc import proxmox root@pve 100
+touch pve/breaks; refuses 'restarting VM 100' plasmavmc import proxmox root@pve 100
 says 'start 100' tail -1 pve/calls; kill $(<pve/pids); rm pve/breaks pve/pids; mv pve/away.qcow2 pve/disk-1.qcow2
 soon test ! -e pve/0.sock; qemu-io pve/disk-1.qcow2 -c 'write -z 1M 4k'
 qemu-io -f raw pve/disk-0 -c 'write -P 3 5M 4k' -c 'write -P 3 8M 1M'; qm start 100
@@ -106,15 +106,15 @@ truncate -s 300M disk.raw; qemu-io -f raw disk.raw -c 'write -P 1 0 1M' -c 'writ
 qemu-img convert -O vmdk -o subformat=streamOptimized disk.raw shop-disk1.vmdk; tar cf shop.ova shop.ovf shop-disk1.vmdk
 comes() { plasmavmc import file "${@:2}" --no-start; plasmavmc vm export $1 $1; cmp disk.raw $1/disk0.raw; }
 
-head -c -20000 shop.ova >cut.ova; refuses 'end is missing' plasmavmc import file cut.ova
+head -c -20000 shop.ova >cut.ova; refuses 'file is (damaged or )?truncated' plasmavmc import file cut.ova
 for format in qcow2 vmdk vdi; do
-    qemu-img convert -O $format disk.raw cut.$format; truncate -s -2M cut.$format; refuses 'end is missing' plasmavmc import file cut.$format
+    qemu-img convert -O $format disk.raw cut.$format; truncate -s -2M cut.$format; refuses 'file is (damaged or )?truncated' plasmavmc import file cut.$format
 done
-mkdir linked; cp shop.ovf linked; ln -s ../shop-disk1.vmdk linked; refuses 'no plain file' plasmavmc import file linked/shop.ovf
-qemu-img create -q -f qcow2 -b $LAB/disk.raw -F raw thief.qcow2; refuses 'rests on' plasmavmc import file thief.qcow2
+mkdir linked; cp shop.ovf linked; ln -s ../shop-disk1.vmdk linked; refuses 'not a regular file' plasmavmc import file linked/shop.ovf
+qemu-img create -q -f qcow2 -b $LAB/disk.raw -F raw thief.qcow2; refuses 'depends on the file' plasmavmc import file thief.qcow2
 mkdir far; printf '# Disk DescriptorFile\nversion=1\nCID=1\nparentCID=ffffffff\ncreateType="vmfs"\nRW 8 VMFS "%s"\n' $LAB/disk.raw >far/shop-disk1.vmdk
-refuses 'rests on' plasmavmc import file far/shop-disk1.vmdk
-tar cf thief.ova shop.ovf -C far shop-disk1.vmdk; refuses 'no VMDK' plasmavmc import file thief.ova
+refuses 'depends on the file' plasmavmc import file far/shop-disk1.vmdk
+tar cf thief.ova shop.ovf -C far shop-disk1.vmdk; refuses 'not a VMDK' plasmavmc import file thief.ova
 qemu-nbd --fork --pid-file $LAB/pid --socket $LAB/nbd -f raw disk.raw; trap 'kill $(<pid) 2>/dev/null || true' EXIT
 refuses 'in use' plasmavmc import file disk.raw --memory 128M; kill $(<pid); soon test ! -e nbd
 soon bash -c '[[ -z $(ls '$POOL') ]]'
@@ -123,7 +123,7 @@ refuses 'network private works' plasmavmc import file shop.ova --network lan
 comes web-shop shop.ova; plasmavmc vm start web-shop; plasmavmc vm delete web-shop --force
 comes unpacked shop.ovf --name unpacked
 qemu-img convert -O vmdk -o subformat=twoGbMaxExtentFlat disk.raw flat.vmdk; comes flat flat.vmdk --memory 128M
-truncate -s 1M flat-f001.vmdk; refuses 'end is missing' plasmavmc import file flat.vmdk --name short
+truncate -s 1M flat-f001.vmdk; refuses 'file is (damaged or )?truncated' plasmavmc import file flat.vmdk --name short
 qemu-img convert -O vpc -o force_size=on disk.raw hyper.vhd; comes hyper hyper.vhd --memory 128M
 printf '\4' | dd of=hyper.vhd bs=1 seek=63 conv=notrunc status=none; refuses 'its parent' plasmavmc import file hyper.vhd
 
@@ -131,7 +131,7 @@ printf '\4' | dd of=hyper.vhd bs=1 seek=63 conv=notrunc status=none; refuses 'it
 id=$(plasmavmc vm get flat | grep '^id'); plasmavmc vm delete flat --force; mv flat out
 qemu-img create -q -f qcow2 -b disk0.raw -F raw out/top
 sed -i "s|flat/disk0.raw|out/top|; s/type='raw'/type='qcow2'/" out/libvirt.xml
-cp out/libvirt.xml thief.ovf; refuses 'neither OVF' plasmavmc import file thief.ovf
+cp out/libvirt.xml thief.ovf; refuses 'expected OVF' plasmavmc import file thief.ovf
 comes flat out/libvirt.xml; [[ $(plasmavmc vm get flat | grep '^id') == "$id" ]]
 "#;
 

@@ -66,7 +66,7 @@ mod slow {
                 ..in_network("db", cluster.name(0), ("private", "10.90.1.20"), ":")?
             };
             let db = client.running(request).await?;
-            let closed = "port 5432 of VM db, which accepts no connections yet";
+            let closed = "port 5432 of VM db, which is not accepting connections yet";
             let web = waiting(&client, "web", &db, closed).await?;
             let answers = |vm: &Vm| vm.agent == "responding";
             client.until_vm(&db.id, "the agent to answer", BOOT, answers).await?;
@@ -78,7 +78,13 @@ mod slow {
             let update = ["vm", "update", "db", "--ready-when", "script:test -e /run/up"];
             let (is_done, said) = cluster.runs(0, &cluster.programs().cli, &update, SOON).await?;
             ensure!(is_done, "{said}");
-            let shop = waiting(&client, "shop", &db, "the script of VM db, which has not succeeded yet").await?;
+            let shop = waiting(
+                &client,
+                "shop",
+                &db,
+                "the readiness script of VM db, which has not succeeded yet",
+            )
+            .await?;
             in_db(&client, "/bin/touch", &["/run/up"]).await?;
             client.until_state(&shop.id, State::Running, SOON).await?;
             let ready = client.get(&db.id).await?.ready_since_ms;
@@ -96,7 +102,7 @@ mod slow {
 
             done(&client.stop(&db.id, true).await?)?;
             done(&client.start(&db.id).await?)?;
-            waiting(&client, "later", &db, "the script of VM db").await?;
+            waiting(&client, "later", &db, "the readiness script of VM db").await?;
             let anew = client.get(&db.id).await?;
             ensure!(anew.ready_since_ms == 0, "{anew:?}");
             Ok(())

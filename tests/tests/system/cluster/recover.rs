@@ -53,9 +53,9 @@ fn one_member_goes_on_when_the_others_are_lost_for_good() {
 
         refused(&cluster, left, &[ACCEPT], "in use by another server")?;
         left.stop()?;
-        refused(&cluster, left, &[ACCEPT], "refused: 2 of the 3 voters answer")?;
+        refused(&cluster, left, &[ACCEPT], "refused: 2 of the 3 voters responded")?;
         switch_off(&cluster, lost)?;
-        refused(&cluster, left, &[ACCEPT], "refused: 1 of the 3 voters answer")?;
+        refused(&cluster, left, &[ACCEPT], "refused: 1 of the 3 voters responded")?;
         switch_off(&cluster, back)?;
         refused(&cluster, left, &[], "nothing was changed")?;
         let (is_done, said) = left.recover(cluster.programs(), &[ACCEPT])?;
@@ -111,7 +111,7 @@ async fn confirmed_off_it_moves(cluster: &Cluster, left: &Node, lost: &Node, str
         .await?;
     let seen = client.get(&stranded.id).await?;
     ensure!(
-        seen.state() == State::Unknown && seen.host == lost.name && seen.reason.contains("was recovered"),
+        seen.state() == State::Unknown && seen.host == lost.name && seen.reason.contains("during cluster recovery"),
         "{seen:?}"
     );
     ensure!(seen.incarnation == stranded.incarnation, "{seen:?}");
@@ -143,7 +143,7 @@ mod slow {
                 switch_off(&cluster, node)?;
             }
             let backup = ["--backup", file.to_str().context("a plain path")?];
-            refused(&cluster, left, &backup, "holds a store already")?;
+            refused(&cluster, left, &backup, "already contains a store")?;
             std::fs::remove_dir_all(left.dir().join("chainfire"))?;
             refused(&cluster, left, &backup, "nothing was changed")?;
             let spoilt = cluster.site().directory().join("spoilt.backup");

@@ -92,7 +92,7 @@ fn a_host_dies_and_its_vm_goes_on_with_every_write_on_the_other_one() {
         ensure!(said.lost == 0 && said.boots == 3, "{said:?}");
         let (_, shown) = typed(cluster, replica, "vm get db").await?;
         let alone = format!(
-            "not protected: only {} has all data; {}'s copy is of 2",
+            "not protected: only {} is in sync; replica on {} is out of sync since 2",
             moved.host, vm.host
         );
         ensure!(shown.contains(&alone), "{shown}");
@@ -303,7 +303,7 @@ mod slow {
             let recover = format!("vm recover db --from-replica {}", cluster.name(replica));
             until("the backup to be offered", PROTECTED_WITHIN, async || {
                 let (is_done, said) = typed(cluster, replica, &recover).await?;
-                ensure!(!is_done && said.contains("is of the backup"), "{said}");
+                ensure!(!is_done && said.contains("dates from the backup"), "{said}");
                 Ok(())
             })
             .await?;
@@ -338,7 +338,7 @@ mod slow {
             // From here on, the VM keeps its QEMU. Both copies grow.
             let pid = client.get(&id).await?.pid;
             let (is_done, said) = typed(cluster, owner, "vm update db --size 16M").await?;
-            ensure!(is_done && !said.contains("next start"), "{said}");
+            ensure!(is_done && !said.contains("restart to apply"), "{said}");
             let is_grown = |host| {
                 file_of(cluster, host, &vm)
                     .metadata()
@@ -359,7 +359,7 @@ mod slow {
             ensure!(!file_of(cluster, replica, &vm).exists());
             for line in [add, "vm update db --copies 2"] {
                 let (is_done, said) = typed(cluster, owner, line).await?;
-                ensure!(is_done && !said.contains("next start"), "{line}: {said}");
+                ensure!(is_done && !said.contains("restart to apply"), "{line}: {said}");
             }
             ensure!(until_protected(&client, &id).await?.pid == pid);
             let files = files_of(cluster, replica, &vm)?;
@@ -381,7 +381,7 @@ mod slow {
             journal.writes().await?;
             journal.take_longest_pause();
             let hang = r#"trap 'fsfreeze -u $POOL' EXIT; fsfreeze -f $POOL
-                soon bash -c "! plasmavmc vm get db | grep -E '^data +protected'""#;
+                soon bash -c "! plasmavmc vm get db | grep -E '^replicas +protected'""#;
             script(cluster, replica, hang).await?;
             journal.writes().await?;
             let pause = journal.take_longest_pause();

@@ -25,7 +25,7 @@ async fn greeting(cluster: &Cluster, server: &str) -> Result<[u8; 12]> {
         .stdout(Stdio::piped())
         .kill_on_drop(true)
         .spawn()?;
-    let printed = command.stdout.take().context("it has no output")?;
+    let printed = command.stdout.take().context("no output")?;
     let line = BufReader::new(printed).lines().next_line().await?;
     let line = line.context("it printed nothing")?;
     let address = line.strip_prefix("vnc://").with_context(|| line.clone())?;

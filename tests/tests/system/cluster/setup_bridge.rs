@@ -98,7 +98,7 @@ fn a_host_gets_a_bridge_and_gives_it_back_and_its_connections_stay() {
         let mut connection = Connection::open(&cluster, host).await?;
 
         let (is_done, said) = runs(&cluster, host, "setup-bridge").await?;
-        ensure!(is_done && said.contains("eth0 is in the bridge br0"), "{said}");
+        ensure!(is_done && said.contains("added eth0 to bridge br0"), "{said}");
         connection.check().await?;
         let ports = ip(&cluster, host, "-brief link show master br0")?;
         ensure!(ports.starts_with("eth0"), "{ports}");
@@ -107,7 +107,7 @@ fn a_host_gets_a_bridge_and_gives_it_back_and_its_connections_stay() {
         cluster.until_whole(0, 3).await?;
 
         let (is_done, said) = runs(&cluster, host, "remove-bridge").await?;
-        ensure!(is_done && said.contains("eth0 has its addresses back"), "{said}");
+        ensure!(is_done && said.contains("restored the addresses of eth0"), "{said}");
         connection.check().await?;
         let (after, stored) = (network(&cluster, host)?, interfaces(&cluster, host)?);
         ensure!(after == before && stored == BEFORE, "{before}{after}{stored}");
@@ -127,14 +127,14 @@ fn without_contact_the_old_network_comes_back_also_if_the_command_is_killed() {
         ip(&cluster, 0, "link add link eth0 name vm type macvtap mode bridge")?;
         let (is_done, said) = runs(&cluster, 0, "setup-bridge").await?;
         ensure!(
-            !is_done && said.contains("VMs of this host use eth0 directly"),
+            !is_done && said.contains("cannot add eth0 to a bridge while VMs on this host use it directly"),
             "{said}"
         );
         ip(&cluster, 0, "link del vm")?;
 
         let (is_done, said) = runs(&cluster, 0, "setup-bridge").await?;
         ensure!(
-            !is_done && said.contains("the gateway 10.77.0.99 does not answer"),
+            !is_done && said.contains("the gateway 10.77.0.99 did not respond"),
             "{said}"
         );
         let after = network(&cluster, 0)?;

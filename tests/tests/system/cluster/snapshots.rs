@@ -98,29 +98,29 @@ mod slow {
             let id = cluster.client(0)?.running(request).await?.id;
             let steps = r#"
             put web one; says 'were frozen' plasmavmc vm snapshot create web one
-            refuses 'has a snapshot one already' plasmavmc vm snapshot create web one
-            refuses 'has no snapshot none' plasmavmc vm snapshot revert web none
+            refuses 'snapshot one of VM web already exists' plasmavmc vm snapshot create web one
+            refuses 'snapshot none of VM web not found' plasmavmc vm snapshot revert web none
             put web two; put web kept 9; plasmavmc vm snapshot create web two
             put web three; plasmavmc vm snapshot create web three
             plasmavmc vm update web --size 80M; soon says 163840 guest web 'cat /sys/block/sda/size'; put web grown 70
 
             # A merge while the guest runs, and one while the VM is off.
             plasmavmc vm snapshot delete web two; soon layers data 2; has web three; has web kept 9
-            plasmavmc vm stop web; says 'was off' plasmavmc vm snapshot create web four
+            plasmavmc vm stop web; says 'was stopped' plasmavmc vm snapshot create web four
             plasmavmc vm snapshot delete web three; soon layers data 2
             plasmavmc vm clone web twin; has twin three; has twin kept 9; has twin grown 70
             plasmavmc vm delete twin --force
 
-            says 'stays off' plasmavmc vm snapshot revert web one; plasmavmc vm start web
+            says 'remains stopped' plasmavmc vm snapshot revert web one; plasmavmc vm start web
             has web one; has web '' 9; has web '' 70; layers data 1
             plasmavmc vm snapshot revert web undo; has web three; has web grown 70; plasmavmc vm snapshot revert web undo; has web one
             [[ $(plasmavmc vm snapshot list web) != *four* ]]
-            says 'deletes for good the disks that web had' plasmavmc vm snapshot revert web one; has web one
+            says 'permanently deletes the disks that web had' plasmavmc vm snapshot revert web one; has web one
 
             # A disk with layers is unplugged. Without an agent, the snapshot says so.
             plasmavmc vm update web --disk pool=default,size=8M,name=more; soon guest web 'test -b /dev/vda'
             guest web 'micro mute'; soon refuses . plasmavmc guest exec web --timeout 1s -- true
-            says 'as after a power cut' plasmavmc vm snapshot create web five
+            says 'crash-consistent' plasmavmc vm snapshot create web five
             plasmavmc vm stop web --force; plasmavmc vm start web --wait=agent
             plasmavmc vm update web --remove more; soon guest web 'test ! -b /dev/vda'
 
@@ -140,7 +140,7 @@ mod slow {
             let steps = r#"
             declared() { echo "vms: {db: {vcpus: 1, memory_mb: $1, agent: none, disks: {data: {size_mb: 8}}}}" >db.yaml; }
             declared 128; plasmavmc apply -f db.yaml --snapshot --yes; says 'no snapshot' plasmavmc vm snapshot list db
-            declared 160; says 'to go back' plasmavmc apply -f db.yaml --snapshot --yes; layers data 1"#;
+            declared 160; says 'to roll back' plasmavmc apply -f db.yaml --snapshot --yes; layers data 1"#;
             script(cluster, 0, &format!("{PUT}{steps}")).await.map(drop)
         });
     }
@@ -150,14 +150,14 @@ mod slow {
         with(HostedCluster::build(3), async |cluster| {
             let steps = r#"
             plasmavmc vm create db --vcpus 1 --memory 64M --agent none --copies 2 --disk pool=default,size=8M
-            protected() { soon says '^data +protected' plasmavmc vm get db; }
+            protected() { soon says '^replicas +protected' plasmavmc vm get db; }
             protected; home=$(plasmavmc vm get db | awk '$1 == "host" {print $2}')
             plasmavmc vm stop db --force; plasmavmc vm snapshot create db one; plasmavmc vm start db; protected
             soon says 'snapshot one of VM db is missing' plasmavmc cluster status
-            says 'only copy of snapshot one' plasmavmc host drain $home; soon says '^data +protected.*(h.*){3}' plasmavmc vm get db
+            says 'only copy of snapshot one' plasmavmc host drain $home; soon says '^replicas +protected.*(h.*){3}' plasmavmc vm get db
             plasmavmc vm migrate db $(printf '%s\n' h1 h2 h3 | grep -v $home | grep -v $(plasmavmc vm get db | awk '$1 == "host" {print $2}'))
             says "one .* $home" plasmavmc vm snapshot list db
-            plasmavmc vm snapshot delete db one; soon bash -c "! plasmavmc vm get db | grep '^data' | grep -q $home""#;
+            plasmavmc vm snapshot delete db one; soon bash -c "! plasmavmc vm get db | grep '^replicas' | grep -q $home""#;
             script(cluster, 0, steps).await.map(drop)
         });
     }

@@ -9,6 +9,7 @@ use plasmavmc_tests::prose::{Home, NAMES};
 use super::{commands, here, name_of, package, three_hosts, until_done};
 
 /// Names the package of an earlier build. The cluster then begins with it, and gets this build by hand first.
+/// The patterns for `cluster status` therefore also match the wording of earlier builds.
 const EARLIER_ENV: &str = "PLASMAVMC_EARLIER_PACKAGE";
 /// Makes a package with other programs that do the same. It cannot be installed on a host that has `/refuse`.
 const REPACK: &str = r#"
@@ -60,7 +61,10 @@ fn form(home: &Home, package: &str) -> Result<()> {
             &format!("cd /root; cp guest-* /srv; {installs}; {listens}; {enters}"),
         )?;
     }
-    home.quietly(0, &until_done("plasmavmc cluster status | grep \"3 of 3 alive\""))?;
+    home.quietly(
+        0,
+        &until_done("plasmavmc cluster status | grep -E \"3 of 3 (online|alive)\""),
+    )?;
     for host in NAMES {
         let counts = format!("plasmavmc guest exec on-$host -- sh -c '{COUNTS}'");
         home.type_in(&here(&format!("host={host}; {CREATE}; {counts}")))?;
@@ -71,7 +75,7 @@ fn form(home: &Home, package: &str) -> Result<()> {
 fn until_protected(home: &Home, host: usize) -> Result<()> {
     home.quietly(
         host,
-        &until_done("plasmavmc cluster status | grep \"any one host may die: yes\""),
+        &until_done("plasmavmc cluster status | grep -E \"(host failure|host may die): yes\""),
     )
 }
 
@@ -149,9 +153,9 @@ mod slow {
 
         repack(&home, &package, "0.1.1")?;
         for (file, why) in [
-            ("older.deb", "0.0.1 is older"),
+            ("older.deb", "to 0.0.1: an older server"),
             ("other.deb", "not plasmavmc"),
-            ("guest-cmdline", "no Debian package"),
+            ("guest-cmdline", "not a Debian package"),
         ] {
             refused(&home, file, why)?;
         }
@@ -164,14 +168,14 @@ mod slow {
         refused(
             &home,
             "plasmavmc_0.1.1_amd64.deb",
-            "host alpha: the new server would not start",
+            "host alpha: the new server would fail to start",
         )?;
         home.quietly(0, "sed -i '$d' /etc/plasmavmc/server.toml")?;
         home.quietly(1, "touch /refuse")?;
         refused(
             &home,
             "plasmavmc_0.1.1_amd64.deb --host beta",
-            "stops at host beta: apt-get has failed",
+            "stopped at host beta: apt-get failed",
         )?;
         home.quietly(1, "rm /refuse")?;
         have(&home, ["0.1.0"; 3])?;

@@ -41,7 +41,7 @@ export function VmActions({ vms }: { vms: Vm[] }) {
 }
 
 function powerOff(vms: Vm[]) {
-  const consequence = 'This is like pulling the plug: what the guest has not written to its disks is lost.';
+  const consequence = 'This is like pulling the plug: data that the guest has not written to disk is lost.';
   confirm(`Power off ${namesOf(vms)}?`, consequence, 'Power off', () =>
     each(vms, 'power off', (id) => api.vms.stopVm({ id, force: true })),
   );
@@ -68,11 +68,11 @@ function Migrate({ vms }: { vms: Vm[] }) {
   }
   return (
     <FormDialog title={`Migrate ${namesOf(vms)}`} form={form} action="Migrate" send={send}>
-      <p>A guest that runs keeps its memory and its connections. If this fails, it runs on where it is.</p>
+      <p>Running VMs are live-migrated and keep their memory and connections. If migration fails, the VM keeps running on the source host.</p>
       <Field
-        label="To"
-        options={[['', 'the best host'], ...targets.map(({ name }) => [name, name] as const)]}
-        hint={against && `As it is now: ${against}.`}
+        label="Destination host"
+        options={[['', 'automatic'], ...targets.map(({ name }) => [name, name] as const)]}
+        hint={against && `Currently not eligible: ${against}.`}
         {...form.field('host')}
       />
     </FormDialog>
@@ -87,8 +87,8 @@ function Delete({ vms }: { vms: Vm[] }) {
   return (
     <FormDialog title={`Delete ${namesOf(vms)}?`} form={form} action="Delete" send={send} isDangerous>
       <p>
-        {force && 'What runs is powered off first. '}
-        {form.values.keep ? 'The disks stay in their pools.' : 'All data on the disks is lost for good.'}
+        {force && 'Running VMs are powered off first. '}
+        {form.values.keep ? 'The disks are kept in their pools.' : 'All data on the disks is permanently deleted.'}
       </p>
       <Check label="Keep the disks" {...form.field('keep')} />
     </FormDialog>

@@ -34,7 +34,7 @@ export function Backups({ vm }: { vm: Vm }) {
     <>
       <Waiting {...loaded} />
       {states?.length === 0 ? (
-        <p class="muted">Nothing of this VM is backed up: that takes a disk of its own in a pool.</p>
+        <p class="muted">This VM cannot be backed up: it has no disk of its own in a pool.</p>
       ) : targets?.length === 0 ? (
         <p class="muted">
           The cluster has no backup target yet. Add one with <code>plasmavmc backup target add NAME URL</code>.
@@ -49,7 +49,7 @@ export function Backups({ vm }: { vm: Vm }) {
 }
 
 function Made({ atMs }: { atMs?: bigint }) {
-  return atMs ? <>{`${age(now.value, atMs)} old, made ${time(atMs)}`}</> : <State of={['none', 'warn']} />;
+  return atMs ? <>{`${age(now.value, atMs)} old, created ${time(atMs)}`}</> : <State of={['none', 'warn']} />;
 }
 
 function Target({ vm, target, state }: { vm: Vm; target: string; state?: BackupState }) {
@@ -57,10 +57,10 @@ function Target({ vm, target, state }: { vm: Vm; target: string; state?: BackupS
   const loaded = useLoaded(() => api.backups.listBackups(request), [lastEnded(vm.id, 'backup')], LIST_EVERY_MS);
   const facts = {
     'Last backup': <Made atMs={state?.lastAtMs} />,
-    'Known to boot': <Made atMs={state?.bootedAtMs} />,
+    'Restore-tested': <Made atMs={state?.bootedAtMs} />,
     Plan: state?.plan || (
       <>
-        none; <code>plasmavmc backup plan set</code> creates one
+        none; create one with <code>plasmavmc backup plan set</code>
       </>
     ),
     Problem: state?.problem && <span class="problem">{sentence(state.problem)}</span>,
@@ -102,12 +102,12 @@ function List({ vm, backups }: { vm: Vm; backups?: VmBackup[] }) {
     <Table<VmBackup>
       label="Backups"
       items={backups?.toReversed()}
-      empty="It has no backup here."
+      empty="No backups on this target."
       columns={{
         ID: (backup) => <code>{shortId(backup)}</code>,
-        Made: ({ createdAtMs }) => time(createdAtMs),
-        'File systems': (backup) => <State of={consistency(backup)} />,
-        Plan: ({ plan }) => plan || 'by hand',
+        Created: ({ createdAtMs }) => time(createdAtMs),
+        Consistency: (backup) => <State of={consistency(backup)} />,
+        Plan: ({ plan }) => plan || 'manual',
         Data: ({ dataBytes }) => bytes(dataBytes),
         Added: ({ addedBytes }) => bytes(addedBytes),
         ...(isAdmin.value && {
@@ -135,8 +135,8 @@ function List({ vm, backups }: { vm: Vm; backups?: VmBackup[] }) {
 
 function restoreInPlace(vm: Vm, backup: VmBackup) {
   const consequence =
-    `What it has written since ${time(backup.createdAtMs)} and its snapshots are replaced. For a day, the snapshot “undo” brings them back. ` +
-    'If it runs, it is powered off and started again once the whole backup is read.';
+    `This discards data written since ${time(backup.createdAtMs)} and all snapshots of the VM. To recover them, revert to the snapshot “undo” within 24 hours. ` +
+    'A running VM is powered off and restarted after the backup has been read.';
   confirm(`Restore ${vm.name} from backup ${shortId(backup)}?`, consequence, 'Restore', () =>
     api.backups.restoreBackup({ id: backup.id, target: backup.target, replaces: vm.id }),
   );
@@ -145,8 +145,8 @@ function restoreInPlace(vm: Vm, backup: VmBackup) {
 function boot(backup: VmBackup) {
   const newName = `backup-${shortId(backup)}`;
   const consequence =
-    `It starts as the VM ${newName}, without a network, and is deleted after a day. ` +
-    `Copy files out of it with: plasmavmc guest cp ${newName}:/PATH .`;
+    `The backup boots as VM ${newName}, without a network, and is deleted after 24 hours. ` +
+    `To copy files from it, run: plasmavmc guest cp ${newName}:/PATH .`;
   confirm(`Boot backup ${shortId(backup)} in a temporary VM?`, consequence, 'Boot', async () => {
     await api.backups.restoreBackup({ id: backup.id, target: backup.target, newName, temporary: true });
     go('');
@@ -163,9 +163,9 @@ function RestoreAsNew({ backup }: { backup: VmBackup }) {
   }
   return (
     <FormDialog title={`Restore backup ${shortId(backup)} as a new VM`} form={form} action="Restore" send={send}>
-      <p>The new VM gets network addresses of its own. This one stays as it is.</p>
+      <p>The new VM gets its own network addresses. The original VM is not changed.</p>
       <Field label="Name" {...form.field('name')} />
-      <Check label="Start it" {...form.field('start')} />
+      <Check label="Start after restore" {...form.field('start')} />
     </FormDialog>
   );
 }

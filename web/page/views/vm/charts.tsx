@@ -63,7 +63,7 @@ function Chart({ kind, periods, current }: { kind: Kind; periods: Period[]; curr
         viewBox="0 0 1000 100"
         preserveAspectRatio="none"
         role="img"
-        aria-label={`${kind.title}: at most ${text(peak)}`}
+        aria-label={`${kind.title}: peak ${text(peak)}`}
       >
         <path class="grid" d="M0 1H1000M0 50H1000M0 99H1000" />
         {lines.map(([, value], index) => (
@@ -87,7 +87,7 @@ export function Charts({ vm }: { vm: Vm }) {
   return (
     <section aria-label="Charts">
       <div class="toolbar">
-        <div class="switch" role="group" aria-label="Time">
+        <div class="switch" role="group" aria-label="Time range">
           {Object.entries(SPANS).map(([name, seconds]) => (
             <button aria-pressed={spanS.value === seconds} onClick={() => (spanS.value = seconds)}>
               {name}
@@ -97,10 +97,10 @@ export function Charts({ vm }: { vm: Vm }) {
         {loaded.data && (
           <span class="muted">
             {latest ? (
-              'As the guest reports it.'
+              'Reported by the guest.'
             ) : (
               <>
-                As its host sees it. For more: <code>plasmavmc guest ensure {vm.name}</code>
+                Measured by the host. For guest metrics, run <code>plasmavmc guest ensure {vm.name}</code>
               </>
             )}
           </span>

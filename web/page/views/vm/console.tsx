@@ -18,7 +18,7 @@ const LOAD = { serial: () => import('./serial'), screen: () => import('./screen'
 
 const whyEnded = (text: string) =>
   /protocol error|cannot be reached/.test(text)
-    ? 'Its host does not answer. This tries again by itself.'
+    ? 'The host of this VM is unreachable. Reconnecting…'
     : sentence(text);
 
 export function Console({ kind, vm }: { kind: 'serial' | 'screen'; vm: Vm }) {
@@ -39,13 +39,13 @@ export function Console({ kind, vm }: { kind: 'serial' | 'screen'; vm: Vm }) {
         );
         socket.addEventListener('close', () => {
           if (!isWanted) return;
-          problem.value ||= 'The connection has ended.';
+          problem.value ||= 'Connection closed.';
           timer = setTimeout(() => tries.value++, AGAIN_AFTER_MS);
         });
         display.value = attach(element.current, socket);
       },
       () =>
-        (problem.value = 'This part of the page cannot be loaded. The server may have been upgraded: reload the page.'),
+        (problem.value = 'Failed to load the console. The server may have been upgraded: reload the page.'),
     );
     return () => {
       isWanted = false;
@@ -54,15 +54,15 @@ export function Console({ kind, vm }: { kind: 'serial' | 'screen'; vm: Vm }) {
       display.value = undefined;
     };
   }, [vm.pid, vm.host, tries.value, needsLogin.value]);
-  if (!vm.pid) return <p class="muted">It does not run. This opens by itself once it does.</p>;
+  if (!vm.pid) return <p class="muted">The VM is not running. The console connects automatically when it starts.</p>;
   return (
     <>
       <div class="toolbar">
         <span role="status" class={problem.value ? 'problem' : 'muted'}>
           {problem.value ||
             (kind === 'serial'
-              ? 'Press Enter if you see no prompt. Ctrl-] leaves the console.'
-              : 'Click the screen to type. Ctrl-] leaves it.')}
+              ? 'Press Enter if you see no prompt. Ctrl-] releases the keyboard.'
+              : 'Click the screen to type. Ctrl-] releases the keyboard.')}
         </span>
         <div class="buttons">
           {display.value?.sendCtrlAltDel && (

@@ -11,22 +11,22 @@ import { LABELS_HINT, mistakesIn, parseLabels, wrongSize } from './fields';
 const PREVIEW_AFTER_MS = 250;
 /** For each field of the form: the field of the specification, and its name for people. */
 const FIELDS: Record<string, [path: string, name: string]> = {
-  name: ['name', 'the name'],
-  vcpus: ['vcpus', 'the CPUs'],
-  memory: ['memory_mb', 'the memory'],
-  copies: ['copies', 'the replica'],
-  ha: ['ha', 'failover'],
-  agent: ['agent', 'how it is shut down'],
-  protected: ['protected', 'the protection'],
-  labels: ['labels', 'the labels'],
-  notes: ['notes', 'the notes'],
+  name: ['name', 'name'],
+  vcpus: ['vcpus', 'vCPUs'],
+  memory: ['memory_mb', 'memory'],
+  copies: ['copies', 'replication'],
+  ha: ['ha', 'HA'],
+  agent: ['agent', 'shutdown method'],
+  protected: ['protected', 'deletion protection'],
+  labels: ['labels', 'labels'],
+  notes: ['notes', 'notes'],
 };
-const about = (field: string) => FIELDS[field] ?? [field, `the size of ${field.replace('disks.', 'disk ')}`];
+const about = (field: string) => FIELDS[field] ?? [field, `size of ${field.replace('disks.', 'disk ')}`];
 
 const AGENT_POLICIES = [
-  [`${AgentPolicy.REQUIRED}`, 'through the guest agent'],
-  [`${AgentPolicy.OPTIONAL}`, 'through the agent, or else the power button'],
-  [`${AgentPolicy.NONE}`, 'with the power button: it has no agent'],
+  [`${AgentPolicy.REQUIRED}`, 'guest agent'],
+  [`${AgentPolicy.OPTIONAL}`, 'guest agent, or ACPI power button as fallback'],
+  [`${AgentPolicy.NONE}`, 'ACPI power button (no guest agent)'],
 ] as const;
 
 function valuesOf(vm: Vm) {
@@ -111,15 +111,15 @@ export function Edit({ vm }: { vm: Vm }) {
       .filter(([path]) => later.value?.includes(path) === waits)
       .map(([, name]) => name);
   async function send(values: typeof form.values) {
-    if (!changed.length) return 'Nothing has changed.';
+    if (!changed.length) return 'No changes to save.';
     const isStale = seenLabels.current !== stored.labels;
     seenLabels.current = stored.labels;
     Mistakes.check({
       labels:
-        isStale && `Somebody has changed them to: ${labelsOf(vm).join(', ') || 'none'}. Save again to replace these.`,
+        isStale && `The labels have since been changed to: ${labelsOf(vm).join(', ') || 'none'}. Save again to overwrite them.`,
     });
     await api.vms.updateVm(requestFor(vm, values, changed));
-    return named(true).length ? 'Saved. Shut the VM down and start it to apply all of it.' : 'Saved.';
+    return named(true).length ? 'Saved. Shut down and start the VM to apply the pending changes.' : 'Saved.';
   }
   const policies = [
     [`${HaPolicy.AUTO}`, 'if possible'],
@@ -135,34 +135,34 @@ export function Edit({ vm }: { vm: Vm }) {
         buttons={
           changed.length > 0 && (
             <button type="button" onClick={form.reset}>
-              Undo
+              Discard changes
             </button>
           )
         }
       >
         <Field label="Name" {...form.field('name')} />
         <div class="row">
-          <Field label="CPUs" {...form.field('vcpus')} />
+          <Field label="vCPUs" {...form.field('vcpus')} />
           <Field label="Memory" {...form.field('memory')} />
           {disks.map(({ name }) => (
-            <Field key={name} label={`Disk ${name}`} hint="Disks only grow." {...form.field(`disks.${name}`)} />
+            <Field key={name} label={`Disk ${name}`} hint="Can only be increased." {...form.field(`disks.${name}`)} />
           ))}
         </div>
-        <Field label="Start on another host if its own dies" options={policies} {...form.field('ha')} />
-        <Field label="Shut down and reboot" options={AGENT_POLICIES} {...form.field('agent')} />
+        <Field label="HA: restart on another host after a host failure" options={policies} {...form.field('ha')} />
+        <Field label="Shutdown and reboot method" options={AGENT_POLICIES} {...form.field('agent')} />
         {disks.length > 0 && <Check label="Keep a replica of the disks on a second host" {...form.field('copies')} />}
-        <Check label="Protect it from deletion" {...form.field('protected')} />
+        <Check label="Deletion protection" {...form.field('protected')} />
         <Field label="Labels" rows={2} hint={LABELS_HINT} {...form.field('labels')} />
         <Field label="Notes" rows={4} {...form.field('notes')} />
         <div role="status" class="preview">
           {named(false).length > 0 && (
             <p>
-              <strong>At once:</strong> {some(named(false))}.
+              <strong>Applies immediately:</strong> {some(named(false))}.
             </p>
           )}
           {named(true).length > 0 && (
             <p>
-              <strong>At the next start:</strong> {some(named(true))}.
+              <strong>Restart to apply:</strong> {some(named(true))}.
             </p>
           )}
         </div>

@@ -1,18 +1,18 @@
 // What the forms for a new VM and for a change of one have in common.
 import { lines, parseSize } from '../../format';
 
-export const NAME_RULE = 'Small letters, digits and hyphens, beginning with a letter.';
-export const LABELS_HINT = 'One on each line, such as env=prod.';
+export const NAME_RULE = 'Lowercase letters, digits and hyphens, starting with a letter.';
+export const LABELS_HINT = 'One per line, such as env=prod.';
 
 export const wrongName = (text: string) => !/^[a-z][a-z0-9-]{0,62}$/.test(text) && NAME_RULE;
-export const wrongSize = (text: string) => !parseSize(text) && 'Type a size with its unit, such as 512M or 20G.';
+export const wrongSize = (text: string) => !parseSize(text) && 'Enter a size with a unit, such as 512M or 20G.';
 
 export function mistakesIn({ name, vcpus, memory, labels }: Record<'name' | 'vcpus' | 'memory' | 'labels', string>) {
   return {
     name: wrongName(name),
-    vcpus: !/^[1-9]\d{0,2}$/.test(vcpus.trim()) && 'Type a number from 1 to 255.',
+    vcpus: !/^[1-9]\d{0,2}$/.test(vcpus.trim()) && 'Enter a number from 1 to 255.',
     memory: wrongSize(memory),
-    labels: lines(labels).some((line) => !/^[^=]+=./.test(line)) && 'Each line needs a name, = and a value.',
+    labels: lines(labels).some((line) => !/^[^=]+=./.test(line)) && 'Expected key=value on each line.',
   };
 }
 

@@ -23,9 +23,9 @@ export function VmView() {
   if (!row) {
     return (
       <>
-        <Heading title="There is no such VM" />
+        <Heading title="VM not found" />
         <p>
-          It was deleted, or you may not see it. <a href="#/">Back to all VMs</a>
+          The VM does not exist, or you do not have permission to view it. <a href="#/">Back to all VMs</a>
         </p>
       </>
     );
@@ -39,7 +39,7 @@ export function VmView() {
     edit: mayUse && 'Edit',
     snapshots: 'Snapshots',
     backups: 'Backups',
-    why: 'Why here',
+    why: 'Placement',
     events: 'Events',
   };
   const tab = Object.hasOwn(tabs, asked) ? asked : '';
@@ -86,28 +86,29 @@ const nicText = ({ name, network, mac }: Nic) =>
 function Summary({ vm }: { vm: Vm }) {
   const { spec } = vm;
   const isProtected = vm.leased && (vm.replication?.inSync.length ?? 2) > 1;
-  const failover = isProtected ? 'starts on another host if this one dies' : 'waits for its host if that dies';
+  const failover = isProtected ? 'restarts on another host after a host failure' : 'not protected against a host failure';
   const facts = {
     Address: addresses(vm).join('\n'),
     'Log in': spec?.cloudInit && <code>plasmavmc vm ssh {vm.name}</code>,
-    Size: spec && `${count(spec.vcpus, 'CPU')}, ${mebibytes(spec.memoryMb)}`,
+    Size: spec && `${count(spec.vcpus, 'vCPU')}, ${mebibytes(spec.memoryMb)}`,
     Disks: spec?.disks.map(diskText).join('\n'),
     Replica: vm.replication?.summary,
     Failover: vm.pid > 0 && failover,
     Network: spec?.nics.map(nicText).join('\n'),
-    'Exposed ports': spec?.exposedPorts.map(({ port, guestPort }) => `${port} to ${guestPort}`).join(', '),
-    'Guest agent': vm.pid > 0 && vm.agent.replace('not_asked', 'has not answered yet').replace('_', ' '),
-    Attention: [...vm.conditions.map(({ text }) => text), ...(vm.cloudInit?.errors ?? [])].join('\n'),
+    'Port forwarding': spec?.exposedPorts.map(({ port, guestPort }) => `host ${port} to guest ${guestPort}`).join(', '),
+    'Guest agent': vm.pid > 0 && vm.agent.replace('not_asked', 'no response yet').replace('_', ' '),
+    Warnings: [...vm.conditions.map(({ text }) => text), ...(vm.cloudInit?.errors ?? [])].join('\n'),
     Labels: labelsOf(vm).join('\n'),
     Notes: spec?.notes,
-    Created: `${time(vm.createdAtMs)}, as number ${vm.vmid}`,
+    Created: time(vm.createdAtMs),
+    ID: vm.vmid,
   };
   return (
     <div class="columns">
       <div class="card">
         <Facts of={facts} />
       </div>
-      {vm.pid > 0 ? <Charts vm={vm} /> : <p class="muted">There are charts while it runs.</p>}
+      {vm.pid > 0 ? <Charts vm={vm} /> : <p class="muted">Charts are available while the VM is running.</p>}
     </div>
   );
 }
@@ -119,23 +120,23 @@ function Why({ vm }: { vm: Vm }) {
     <>
       <Waiting {...loaded} />
       {summary && <p class="lead">{sentence(summary)}</p>}
-      <h2>Where it could start now</h2>
+      <h2>Candidate hosts</h2>
       <Table
         label="Hosts"
         items={hosts}
         columns={{
           Host: ({ host }) => host,
-          Fits: ({ fits }) => <State of={fits ? ['yes', 'good'] : ['no', 'off']} />,
-          'Why not': ({ reasons }) => reasons.join('; '),
+          Eligible: ({ fits }) => <State of={fits ? ['yes', 'good'] : ['no', 'off']} />,
+          Reason: ({ reasons }) => reasons.join('; '),
         }}
       />
-      <h2>What the cluster has decided</h2>
+      <h2>Decision history</h2>
       <Table
         label="Decisions"
         items={decisions}
-        empty="Nothing that is still known."
+        empty="No recent decisions."
         columns={{
-          When: ({ atMs }) => time(atMs),
+          Time: ({ atMs }) => time(atMs),
           Decision: ({ text, evidence }) => (
             <>
               {sentence(text)}

@@ -13,8 +13,8 @@ export function GuestPassword({ vm }: { vm: Vm }) {
   const form = useForm({ user: vm.spec?.cloudInit?.user ?? '', password: '' });
   async function send({ user, password }: typeof form.values) {
     Mistakes.check({
-      user: !/^[\w.-]*$/.test(user) && 'Type the name of a user.',
-      password: !password && 'Type a password.',
+      user: !/^[\w.-]*$/.test(user) && 'Enter a valid user name.',
+      password: !password && 'Enter a password.',
     });
     const request = {
       id: vm.id,
@@ -27,9 +27,9 @@ export function GuestPassword({ vm }: { vm: Vm }) {
       name += new TextDecoder().decode(stdout);
       complaint += new TextDecoder().decode(stderr);
     }
-    Mistakes.check({ user: !name && `The guest has refused: ${complaint}` });
+    Mistakes.check({ user: !name && `Failed to set the password: ${complaint}` });
     open(
-      <Dialog title="The password is set">
+      <Dialog title="Password set">
         <p>
           Log in as <code>{name}</code>.
         </p>
@@ -39,8 +39,8 @@ export function GuestPassword({ vm }: { vm: Vm }) {
   }
   return (
     <FormDialog title={`Set a password in ${vm.name}`} form={form} action="Set" send={send}>
-      <p>The guest agent sets it, in a Linux guest that has booted.</p>
-      <Field label="User" hint="If this is empty, the first user of the guest." {...form.field('user')} />
+      <p>Requires a running Linux guest with the guest agent.</p>
+      <Field label="User" hint="Leave empty for the default user (UID 1000)." {...form.field('user')} />
       <Field label="Password" secret="new-password" {...form.field('password')} />
     </FormDialog>
   );

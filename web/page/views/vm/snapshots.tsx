@@ -18,13 +18,13 @@ export function Snapshots({ vm }: { vm: Vm }) {
   );
   const snapshots = loaded.data?.snapshots;
   const remove = (snapshot: string) =>
-    confirm(`Delete snapshot ${snapshot}?`, 'What the guest sees stays as it is.', 'Delete', () =>
+    confirm(`Delete snapshot ${snapshot}?`, 'The current disk contents are not affected.', 'Delete', () =>
       api.snapshots.deleteSnapshot({ id: vm.id, snapshot }).then(loaded.reload),
     );
   return (
     <>
       <div class="toolbar">
-        <span class="muted">A snapshot is in the same pool as the disks, so it is no backup.</span>
+        <span class="muted">Snapshots are stored in the same pool as the disks and do not replace backups.</span>
         {isOperator.value && (
           <button class="primary end" onClick={() => open(<Take vm={vm} />)}>
             Take a snapshot…
@@ -35,12 +35,12 @@ export function Snapshots({ vm }: { vm: Vm }) {
       <Table<Snapshot>
         label="Snapshots"
         items={snapshots?.toReversed()}
-        empty="It has no snapshot."
+        empty="No snapshots."
         columns={{
           Name: ({ name }) => name,
-          Taken: ({ createdAtMs }) => time(createdAtMs),
-          'File systems': (snapshot) => <State of={consistency(snapshot)} />,
-          Hosts: ({ hosts }) => some(hosts) || <State of={['none that answers', 'bad']} />,
+          Created: ({ createdAtMs }) => time(createdAtMs),
+          Consistency: (snapshot) => <State of={consistency(snapshot)} />,
+          Hosts: ({ hosts }) => some(hosts) || <State of={['none reachable', 'bad']} />,
           Description: ({ description }) => <span class="breaks">{description}</span>,
           ...(isOperator.value && {
             Actions: (snapshot) => (
@@ -64,9 +64,9 @@ export function Snapshots({ vm }: { vm: Vm }) {
 function revert(vm: Vm, snapshot: Snapshot, all: Snapshot[]) {
   const later = all.slice(all.indexOf(snapshot) + 1).map(({ name }) => name);
   const consequence =
-    `What it has written since ${time(snapshot.createdAtMs)} is discarded, and so are all later snapshots` +
-    `${later.length ? `: ${some(later)}` : ''}. If it runs, it is powered off and started again. ` +
-    'For a day, the snapshot “undo” brings them back.';
+    `This discards data written since ${time(snapshot.createdAtMs)} and all later snapshots` +
+    `${later.length ? `: ${some(later)}` : ''}. A running VM is powered off and restarted. ` +
+    'To recover the discarded data, revert to the snapshot “undo” within 24 hours.';
   confirm(`Revert ${vm.name} to ${snapshot.name}?`, consequence, 'Revert', () =>
     api.snapshots.revertSnapshot({ id: vm.id, snapshot: snapshot.name }),
   );
@@ -82,9 +82,9 @@ function Take({ vm }: { vm: Vm }) {
     return api.snapshots.createSnapshot({ id: vm.id, snapshot: snapshot || nameOfNow(), description });
   }
   return (
-    <FormDialog title={`Take a snapshot of ${vm.name}`} form={form} action="Take" send={send}>
-      <p>It keeps the content of the disks, but neither the memory nor the settings. A guest that runs goes on.</p>
-      <Field label="Name" hint="If this is empty, it is made of the time." {...form.field('snapshot')} />
+    <FormDialog title={`Take a snapshot of ${vm.name}`} form={form} action="Take snapshot" send={send}>
+      <p>A snapshot saves the disk contents, but not memory or configuration. A running VM keeps running.</p>
+      <Field label="Name" hint="Leave empty to use a timestamp." {...form.field('snapshot')} />
       <Field label="Description" {...form.field('description')} />
     </FormDialog>
   );

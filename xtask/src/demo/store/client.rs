@@ -43,7 +43,7 @@ impl Status {
             bail!("member {} says: {problem}", self.member.id);
         }
         if self.leader_id == 0 {
-            bail!("member {} knows no leader", self.member.id);
+            bail!("member {} has no leader", self.member.id);
         }
         let known = self.members.iter().filter(|member| member.voter).count();
         if known != voters {

@@ -99,7 +99,7 @@ async fn a_break_is_taken_up_at_another_server_without_the_history() {
     assert_eq!(left, Left::Closed);
     assert!(shown.starts_with("one ") && shown.ends_with("web true"), "{shown}");
     assert!(
-        shown.contains("the connection broke") && shown.contains("connected again"),
+        shown.contains("connection lost") && shown.contains("reconnected"),
         "{shown}"
     );
 }

@@ -24,7 +24,7 @@ const WRITES: &str = r#"writes() {
 /// switch is left out.
 const IN_TURN: &str = r#"
     plasmavmc backup target add $to $LAB/$to >/dev/null
-    job=$(plasmavmc backup create db --target $to --no-wait); soon says 'sends its disks' plasmavmc op get $job
+    job=$(plasmavmc backup create db --target $to --no-wait); soon says 'uploading disks' plasmavmc op get $job
     worker=$(pgrep --ns $$ --nslist net -x plasmavmc-backu); n=0
     three() { writes $((n += 4)) >/dev/null; for more in 1 2 3; do echo $1 $(writes $((n + more))); done; }
     while with=$(three with) && kill -STOP $worker 2>/dev/null; do

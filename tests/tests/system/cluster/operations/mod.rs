@@ -13,7 +13,7 @@ const FUNCTIONS: &str = r#"
 create() { plasmavmc vm create --vcpus 1 --memory 64M --agent none --copies 1 "$@"; }
 delete() { for vm; do plasmavmc vm delete "$vm" --force --yes || [[ $? == 3 ]]; done; }
 is() { for vm in "${@:2}"; do says "^state +$1" plasmavmc vm get "$vm"; done; }
-idle() { says 'nothing is under way' plasmavmc op list; }
+idle() { says 'no operations in progress' plasmavmc op list; }
 "#;
 
 async fn run(cluster: &HostedCluster, host: usize, text: &str) -> Result<String> {
