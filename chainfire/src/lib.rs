@@ -33,7 +33,7 @@ pub mod raft;
 mod reserve_file;
 pub mod service;
 pub mod state;
-pub mod tls;
+
 pub mod transport;
 pub mod types;
 pub mod wire;

@@ -2,15 +2,14 @@
 //!
 //! Clients and members open all sockets through this module, so that all connections have the same settings (no delay,
 //! keepalive, deadlines, TLS). The program that uses this crate decides whom to trust: it makes the configurations of
-//! TLS, or loads them with [`tls`](crate::tls).
+//! TLS.
 
-use std::fmt;
 use std::future::pending;
-use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use hyper_util::rt::TokioIo;
 use rustix::net::sockopt;

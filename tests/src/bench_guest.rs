@@ -18,7 +18,7 @@ use prost::Message;
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::Value;
 
-use crate::bench_vm::rounded;
+use crate::figures::rounded;
 use crate::vms::agent_binary;
 
 pub const AGENT_DISK_MB: u64 = 256;

@@ -10,21 +10,20 @@
 //! - [`cluster`]: whole clusters of servers, their clients, and tests with races and crashes.
 //! - [`prose`]: the commands from the documentation, and hosts to run them on.
 //! - [`vms`]: real VMs on this host, with a separate guard.
-//! - [`bench_vm`]: one VM compared with libvirt, and many VMs in one process.
 //! - [`bench_cluster`]: VMs of a cluster compared with libvirt, and hundreds of them.
 //! - [`bench_guest`]: what our agent costs in a guest and on its host.
 //! - [`bench_image`]: what images cost, compared with the same work done by hand.
-//! - [`bench`]: the store compared with etcd, in one interleaved run.
 //! - [`torture`]: clients and faults together, for minutes.
 
 #![forbid(unsafe_code)]
 
-pub mod bench;
 pub mod bench_cluster;
 pub mod bench_disk;
 pub mod bench_guest;
 pub mod bench_image;
-pub mod bench_vm;
+mod figures;
+mod libvirt;
+
 pub mod channel_torture;
 pub mod cluster;
 pub mod history;

@@ -60,8 +60,6 @@ pub fn export(checkout: &Checkout, profile: Profile, command: &mut Command) {
     let tools = [
         ("PLASMAVMC_NODE", crate::setup::NODE.find(checkout)),
         ("PLASMAVMC_GRPCURL", crate::setup::GRPCURL.find(checkout)),
-        ("ETCD_BIN", crate::setup::etcd_program(checkout, "etcd")),
-        ("ETCDCTL_BIN", crate::setup::etcd_program(checkout, "etcdctl")),
     ];
     let installed = tools
         .into_iter()

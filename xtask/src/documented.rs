@@ -99,7 +99,7 @@ fn commands_kinds_and_options_that_do_not_exist_are_found() {
         "test --nothing",
         "prove ha\nnothing",
         "torture nothing",
-        "bench kv --nothing",
+        "bench disk --nothing",
         "sim nothing",
     ] {
         let text = format!("Run `{PREFIX}{line}` first.");

@@ -71,9 +71,6 @@ enum Command {
         /// Do the same and exit: status 0 only if every step succeeded
         #[arg(long)]
         check: bool,
-        /// Show the replicated store alone: three members, the leader is killed, nothing is lost
-        #[arg(long)]
-        store: bool,
     },
     /// Run `verify`, and all tests that start no cluster
     Check,
@@ -99,7 +96,7 @@ enum Command {
                       why it failed, and `missed_goals`, which do not fail it. The exit status is 0 only if all bars \
                       hold.\n\n\
                       Examples:\n  cargo xtask prove --quick\n  cargo xtask prove ha disks --record\n  \
-                      cargo xtask prove bench-kv --release"
+                      cargo xtask prove bench-disk --release"
     )]
     Prove(prove::Options),
     /// Check without changing a file: format, clippy, tidy, licences and sources of dependencies, the web page
@@ -115,7 +112,7 @@ enum Command {
     Tidy,
     /// Compare with a peer on this machine; the last line is one JSON object
     #[command(
-        after_help = "`cargo xtask bench help` lists the kinds, and `cargo xtask bench kv --help` the options of one."
+        after_help = "`cargo xtask bench help` lists the kinds, and `cargo xtask bench disk --help` the options of one."
     )]
     Bench(Forwarded),
     /// Break things on purpose and check that nothing was lost; the last line is one JSON object
@@ -206,8 +203,7 @@ fn run(command: Command) -> Result<ExitCode> {
     let simulate =
         |name, Arguments { release, options }| remote::simulate(&checkout, Profile::of(release), name, &options);
     match command {
-        Command::Demo { check, store: true } => demo::store::run(&checkout, check),
-        Command::Demo { check, store: false } => demo::run(&checkout, check),
+        Command::Demo { check } => demo::run(&checkout, check),
         Command::Check => test::run(&checkout, Tier::Check, &[]),
         Command::Test { names } => test::run(&checkout, Tier::Test, &names),
         Command::Prove(options) => prove::run(&checkout, &options),

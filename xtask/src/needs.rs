@@ -18,7 +18,6 @@ pub enum Need {
     Mirror,
     /// Chromium, and the scripts that drive it.
     Browser,
-    Etcd,
     Libvirt,
     Nextest,
 }
@@ -29,7 +28,6 @@ pub fn ensure(checkout: &Checkout, needs: &[Need]) -> Result<()> {
         Need::Debian => guest::ensure_debian(checkout),
         Need::Mirror => guest::ensure_mirror(checkout),
         Need::Browser => setup::ensure(checkout, Purpose::Browser),
-        Need::Etcd => setup::ensure(checkout, Purpose::Etcd),
         Need::Libvirt => setup::ensure(checkout, Purpose::Libvirt),
         Need::Nextest => setup::ensure(checkout, Purpose::Nextest),
     })

@@ -21,7 +21,7 @@ const CHANGE_DEADLINE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
 pub enum MembershipError {
-    #[error("member {id} not found; see 'chainfire member list'")]
+    #[error("member {id} not found")]
     Unknown { id: MemberId },
     #[error("member {id} is already a voter")]
     AlreadyVoter { id: MemberId },

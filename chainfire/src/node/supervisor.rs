@@ -11,9 +11,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::directory::{Directory, DirectoryError};
 use super::identity::{self, Identity, IdentityError, KnownPeers};
-use super::join;
 use super::member::{Ending, Member};
-use super::{Inner, Node, NodeOptions, Phase, Start};
+use super::{Inner, Node, NodeOptions, Phase, Start, join};
 use crate::disk::DiskRoom;
 use crate::kv::KvError;
 use crate::log::OpenError;
@@ -54,7 +53,7 @@ pub enum StartError {
     Join { reason: String },
     #[error(
         "the store in {directory} cannot be trusted ({reason}), and there is no known member to \
-         reseed it from: restore a backup with 'chainfire snapshot restore'"
+         reseed it from: recover the cluster from a backup"
     )]
     DamagedAndAlone { directory: String, reason: String },
 }

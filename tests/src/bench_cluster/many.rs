@@ -7,15 +7,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;
-use plasmavmc_proto::api::{
-    ListVmsRequest, RestartPolicy, Vm, WatchVmsRequest, vm::State, watch_vms_response::change::Change,
-};
+use plasmavmc_proto::api::vm::State;
+use plasmavmc_proto::api::watch_vms_response::change::Change;
+use plasmavmc_proto::api::{ListVmsRequest, RestartPolicy, Vm, WatchVmsRequest};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{Figures, bare_loop};
-use crate::bench::process::{cpu_time_of, resident_mb_of};
-use crate::bench_vm::{millis, percentile, rounded};
 use crate::cluster::{Client, Cluster, Node, bare, until};
+use crate::figures::{cpu_time_of, millis, percentile, resident_mb_of, rounded};
 
 /// Concurrent requests, over all nodes.
 const IN_FLIGHT: usize = 12;

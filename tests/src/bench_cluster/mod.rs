@@ -13,7 +13,6 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result};
 use serde_json::Value;
 
-use crate::bench::programs::default_scratch;
 use crate::cluster::{Cluster, Programs, Site};
 
 #[derive(Debug, Clone, clap::Args)]
@@ -42,4 +41,10 @@ pub async fn run(options: &Options) -> Result<Figures> {
     };
     measured.await.with_context(|| cluster.last_words())?;
     Ok(figures)
+}
+
+/// A directory on the disk of the build: /tmp may be in memory.
+fn default_scratch() -> std::path::PathBuf {
+    let program = std::env::current_exe().unwrap_or_default();
+    program.ancestors().nth(2).unwrap_or("target".as_ref()).join("bench")
 }

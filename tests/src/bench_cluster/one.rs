@@ -4,13 +4,15 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use plasmavmc_kvm::image::QemuImg;
-use plasmavmc_proto::api::{CreateVmRequest, Disk, DiskLocation, Display, disk_location::Location, vm::State};
+use plasmavmc_proto::api::disk_location::Location;
+use plasmavmc_proto::api::vm::State;
+use plasmavmc_proto::api::{CreateVmRequest, Disk, DiskLocation, Display};
 use plasmavmc_types::DiskFormat;
 
 use super::Figures;
-use crate::bench_vm::libvirt::Libvirt;
-use crate::bench_vm::{MEMORY_MB, millis, percentile, rounded};
 use crate::cluster::{Client, Cluster, bare, describe};
+use crate::figures::{millis, percentile, rounded};
+use crate::libvirt::{Libvirt, MEMORY_MB};
 
 const DISK_MB: u64 = 1024;
 

@@ -15,16 +15,17 @@ use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use plasmavmc_proto::api::{CreateVmRequest, Disk, ListOperationsRequest, Vm, vm::State};
+use by_hand::ByHand;
+use plasmavmc_proto::api::vm::State;
+use plasmavmc_proto::api::{CreateVmRequest, Disk, ListOperationsRequest, Vm};
 use serde_json::Value;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpSocket;
 use tokio::time::timeout;
 
-use crate::bench_vm::{millis, percentile, rounded};
 use crate::cluster::{Client, HostedCluster, bare, describe, pool_disk, run_tool, until};
+use crate::figures::{millis, percentile, rounded};
 use crate::vms::debian_disk;
-use by_hand::ByHand;
 
 const IMAGE: &str = "debian-12";
 /// The longest that a command may take.

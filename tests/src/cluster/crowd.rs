@@ -9,15 +9,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use futures::{StreamExt, TryStreamExt};
-use plasmavmc_proto::api::{CreateVmRequest, Vm, vm::State};
+use plasmavmc_proto::api::vm::State;
+use plasmavmc_proto::api::{CreateVmRequest, Vm};
 use serde::Serialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpSocket;
 use tokio::time::timeout;
 
 use super::{Client, HostedCluster, bare, card_in, in_network, until};
-use crate::bench::process::resident_mb_of;
-use crate::bench_vm::{millis, percentile};
+use crate::figures::{millis, percentile, resident_mb_of};
 
 const NETWORK: &str = "private";
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 90, 1, 1);

@@ -5,13 +5,14 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{
-    ExecInGuestRequest, Operation, RebootVmRequest, RestartVmRequest, StopVmRequest, Vm, exec_end, operation, vm::State,
+    ExecInGuestRequest, Operation, RebootVmRequest, RestartVmRequest, StopVmRequest, Vm, exec_end, operation,
 };
 use serde::Serialize;
 
 use super::{Client, Cluster, Programs, Site, debian, micro, until};
-use crate::bench_vm::percentile;
+use crate::figures::percentile;
 
 /// Long enough for a guest to power off and boot under TCG.
 const WITHIN_S: u32 = 120;

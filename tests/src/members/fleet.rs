@@ -219,7 +219,6 @@ impl<'lab> Fleet<'lab> {
     fn launch(&self, host: usize, birth: Birth<'_>) -> anyhow::Result<()> {
         let address = self.address(host);
         let mut program = Program::new(&self.binary)
-            .arg("serve")
             .arg("--dir")
             .arg(self.lab[host].disk().join("member"))
             .args(["--listen", &address, "--advertise", &address])

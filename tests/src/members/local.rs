@@ -99,7 +99,7 @@ impl Local {
         let log = self.directory.path().join(format!("{}.log", member.name));
         let out = std::fs::File::options().create(true).append(true).open(&log)?;
         let mut command = Command::new(&self.binary);
-        command.arg("serve").arg("--dir").arg(&member.dir);
+        command.arg("--dir").arg(&member.dir);
         command.args(["--listen", &member.address, "--name", &member.name]);
         if newcomer {
             let others = self.members.iter().filter(|other| other.address != member.address);

@@ -1,6 +1,5 @@
 //! Tests with real processes: members of the store, servers, guards and QEMUs.
 
-mod certificates;
 mod cluster;
 mod durability;
 mod elections;

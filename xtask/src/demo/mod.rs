@@ -8,7 +8,6 @@ mod power;
 mod process;
 mod program;
 mod server;
-pub mod store;
 
 use std::io::IsTerminal;
 use std::path::PathBuf;
@@ -17,6 +16,8 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use cli::{Cli, Vm};
+use server::Servers;
 
 use crate::build::{self, Targets};
 use crate::checkout::{Checkout, Profile};
@@ -24,8 +25,6 @@ use crate::deadline::Interrupt;
 use crate::root::Root;
 use crate::setup::{self, Purpose};
 use crate::{guest, needs};
-use cli::{Cli, Vm};
-use server::Servers;
 
 const VM: &str = "demo";
 /// Scripts for the guest: it fills the beginning of its disk, and reads that.

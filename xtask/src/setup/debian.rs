@@ -180,17 +180,17 @@ pub const LIBVIRT: &[Program] = &[
     Program {
         name: "virsh",
         package: "libvirt-clients",
-        used_for: "the peer of `bench vm`",
+        used_for: "the peer of `bench cluster`",
     },
     Program {
         name: "/usr/sbin/libvirtd",
         package: "libvirt-daemon",
-        used_for: "the peer of `bench vm`",
+        used_for: "the peer of `bench cluster`",
     },
     Program {
         name: "/usr/lib/x86_64-linux-gnu/libvirt/connection-driver/libvirt_driver_qemu.so",
         package: "libvirt-daemon-driver-qemu",
-        used_for: "the peer of `bench vm`",
+        used_for: "the peer of `bench cluster`",
     },
 ];
 

@@ -5,7 +5,6 @@
 
 pub mod apt;
 pub mod debian;
-mod etcd;
 mod node;
 mod qemu;
 mod tool;
@@ -18,7 +17,6 @@ use anyhow::Result;
 use crate::checkout::Checkout;
 use crate::step;
 
-pub use etcd::program as etcd_program;
 pub use tool::{DENY, GRPCURL, NEXTEST, NODE};
 pub use toolchain::ensure_components as ensure_toolchain;
 
@@ -37,13 +35,12 @@ pub enum Purpose {
     Lab,
     Browser,
     Nextest,
-    Etcd,
     Libvirt,
 }
 
 pub fn run(checkout: &Checkout, bench: bool) -> Result<ExitCode> {
     ensure_toolchain(checkout)?;
-    let peers = [Purpose::Etcd, Purpose::Libvirt].into_iter().filter(|_| bench);
+    let peers = [Purpose::Libvirt].into_iter().filter(|_| bench);
     for purpose in [Purpose::Verify, Purpose::Lab, Purpose::Browser, Purpose::Nextest]
         .into_iter()
         .chain(peers)
@@ -79,7 +76,6 @@ pub fn ensure(checkout: &Checkout, purpose: Purpose) -> Result<()> {
             debian::ensure(debian::FOR_THE_PAGE)
         }
         Purpose::Nextest => NEXTEST.ensure(checkout),
-        Purpose::Etcd => etcd::ensure(checkout),
         // These packages start no service: those that would are only recommended.
         Purpose::Libvirt => debian::ensure(debian::LIBVIRT),
     }

@@ -9,8 +9,8 @@ use anyhow::{Result, ensure};
 use serde_json::{Map, Value, json};
 
 use super::{apply, diff};
-use crate::bench_vm::{percentile, rounded};
 use crate::cluster::HostedCluster;
+use crate::figures::{percentile, rounded};
 
 const HOSTS: usize = 3;
 const VMS: usize = 490;

@@ -9,8 +9,8 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::{UNPACK, script};
-use crate::bench::figures::median;
 use crate::cluster::{HostedCluster, micro, pool_disk};
+use crate::figures::median;
 
 /// Prints how many hundredths of a second 200 writes of 4 KiB and their flushes take, at a place that `$1` chooses.
 const WRITES: &str = r#"writes() {

@@ -7,14 +7,15 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use plasmavmc_proto::api::{DirectBoot, operation::State};
+use plasmavmc_proto::api::DirectBoot;
+use plasmavmc_proto::api::operation::State;
 use serde::Serialize;
 
 use super::guest::longest_gap;
 use super::torture::Spread;
 use super::{HOSTS, SETTLES, begin, form};
-use crate::bench_vm::libvirt;
 use crate::cluster::{HostedCluster, card_in, micro, until};
+use crate::libvirt;
 
 const MEMORY_MB: u64 = 512;
 const PROBE_EVERY: Duration = Duration::from_millis(5);

@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
-use super::{MEMORY_MB, millis};
+use crate::figures::millis;
+
+pub const MEMORY_MB: u64 = 64;
 
 const READY: Duration = Duration::from_secs(30);
 

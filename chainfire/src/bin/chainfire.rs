@@ -1,4 +1,6 @@
-//! `chainfire serve`: runs one member until it receives a signal to stop.
+//! Runs one member of the store until it receives a signal. The tests of the store use this program; it is not packaged.
+
+#![forbid(unsafe_code)]
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,22 +12,23 @@ use chainfire::metrics::Metrics;
 use chainfire::node::{Node, NodeOptions, Start};
 use chainfire::raft::timing::Timing;
 use chainfire::service::Server;
-use chainfire::tls::Tls;
 use chainfire::transport::Accepts;
+use clap::Parser;
 use tokio::sync::watch;
+use tracing_subscriber::EnvFilter;
 
 /// Run a member of a cluster.
 ///
 /// The first member founds the cluster, the others join it through any member:
 ///
-///   chainfire serve --dir a --listen 127.0.0.1:50061 --init
-///   chainfire serve --dir b --listen 127.0.0.1:50062 --join 127.0.0.1:50061
-///   chainfire serve --dir c --listen 127.0.0.1:50063 --join 127.0.0.1:50061
+///   chainfire --dir a --listen 127.0.0.1:50061 --init
+///   chainfire --dir b --listen 127.0.0.1:50062 --join 127.0.0.1:50061
+///   chainfire --dir c --listen 127.0.0.1:50063 --join 127.0.0.1:50061
 ///
 /// A directory that already belongs to a cluster keeps its identity. --init and --join are then ignored, so the same
 /// command can be used for every start.
-#[derive(Debug, clap::Args)]
-pub struct Args {
+#[derive(Debug, Parser)]
+struct Args {
     /// Data directory of this member; created if needed, used by one server at a time
     #[arg(long, env = "CHAINFIRE_DIR")]
     dir: PathBuf,
@@ -44,18 +47,6 @@ pub struct Args {
     /// Join through these members
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT")]
     join: Vec<String>,
-    /// Join as a learner: a copy without a vote that does not count for a quorum
-    #[arg(long, requires = "join")]
-    learner: bool,
-    /// Refuse writes while the disk has less free space than this (on a small disk: than 1/16 of it)
-    #[arg(long, value_name = "MIB", default_value_t = 64)]
-    disk_reserve_mib: u64,
-    /// Maximum number of client connections
-    #[arg(long, default_value_t = Limits::default().clients)]
-    max_clients: usize,
-    /// Maximum number of watches
-    #[arg(long, default_value_t = Limits::default().watches)]
-    max_watches: usize,
 }
 
 /// The number of threads for clients and for replication. They are separate so that client load does not delay
@@ -68,12 +59,20 @@ fn threads() -> (usize, usize) {
 /// The process exits after this time even if the shutdown is not complete.
 const STOP_DEADLINE: Duration = Duration::from_millis(1800);
 
-pub fn run(args: Args, tls: Option<Tls>) -> anyhow::Result<()> {
+fn main() -> anyhow::Result<()> {
+    let args = Args::parse();
+    let filter = EnvFilter::try_from_default_env()
+        .unwrap_or_else(|_| EnvFilter::new("info,openraft=off,chunked_wal=warn,raft_log=warn"));
+    tracing_subscriber::fmt()
+        .with_writer(std::io::stderr)
+        .with_ansi(false)
+        .with_env_filter(filter)
+        .init();
     chainfire::descriptors::raise_limit();
     let (for_clients, for_replication) = threads();
     let clients = runtime("chainfire-client", for_clients)?;
     let replication = runtime("chainfire-raft", for_replication)?;
-    let outcome = clients.block_on(serve(args, tls, replication.handle().clone()));
+    let outcome = clients.block_on(serve(args, replication.handle().clone()));
     replication.shutdown_timeout(Duration::from_millis(100));
     clients.shutdown_timeout(Duration::from_millis(100));
     outcome
@@ -88,7 +87,7 @@ fn runtime(name: &str, threads: usize) -> anyhow::Result<tokio::runtime::Runtime
         .context("cannot start threads")
 }
 
-async fn serve(args: Args, tls: Option<Tls>, replication: tokio::runtime::Handle) -> anyhow::Result<()> {
+async fn serve(args: Args, replication: tokio::runtime::Handle) -> anyhow::Result<()> {
     let advertise = args.advertise.clone().unwrap_or_else(|| args.listen.clone());
     advertise
         .parse::<chainfire::transport::Address>()
@@ -99,19 +98,14 @@ async fn serve(args: Args, tls: Option<Tls>, replication: tokio::runtime::Handle
         name: args.name.clone().unwrap_or_else(|| advertise.clone()),
         advertise,
         start: start_of(&args),
-        limits: Limits {
-            clients: args.max_clients,
-            watches: args.max_watches,
-            ..Limits::default()
-        },
+        limits: Limits::default(),
         timing: Timing::default(),
-        disk_reserve_bytes: args.disk_reserve_mib << 20,
-        tls: tls.as_ref().map(|tls| Arc::clone(&tls.connects)),
+        disk_reserve_bytes: 64 << 20,
+        tls: None,
         shares_port: true,
     };
-    let accepts = tls.map_or(Accepts::Plain, |tls| Accepts::Tls(watch::channel(Some(tls.accepts)).1));
     let node = Node::start(options, metrics, replication).await?;
-    let server = match Server::start(node.clone(), &args.listen, accepts).await {
+    let server = match Server::start(node.clone(), &args.listen, Accepts::Plain).await {
         Ok(server) => server,
         Err(error) => {
             node.shutdown().await;
@@ -152,7 +146,7 @@ fn start_of(args: &Args) -> Start {
     } else {
         Start::Join {
             via: args.join.clone(),
-            as_learner: args.learner,
+            as_learner: false,
         }
     }
 }
