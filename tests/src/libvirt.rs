@@ -87,10 +87,6 @@ impl Libvirt {
         Ok(())
     }
 
-    pub async fn round(&self) -> Result<(f64, f64)> {
-        self.round_of(&["create", "--paused", &self.domain])
-    }
-
     /// The same, with a guest that executes.
     pub async fn running_round(&self) -> Result<(f64, f64)> {
         self.round_of(&["create", &self.domain])

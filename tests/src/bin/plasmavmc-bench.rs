@@ -1,10 +1,7 @@
 //! Compares this project with its peers. The last line of standard output is one JSON object.
 
-use std::path::PathBuf;
-use std::process::ExitCode;
-
 use anyhow::{Result, bail};
-use clap::{Parser, Subcommand, ValueEnum};
+use clap::{Parser, Subcommand};
 use plasmavmc_tests::cluster::environment::bench as bench_apply;
 use plasmavmc_tests::cluster::ha::failover;
 use plasmavmc_tests::cluster::ha::layers::bench as bench_backup;

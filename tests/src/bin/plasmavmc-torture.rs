@@ -140,7 +140,7 @@ fn block_on<T>(future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Resul
 }
 
 fn run_corrupt(options: &corrupt::Options) -> anyhow::Result<bool> {
-    let report = block_on(corrupt::run(options))?;
+    let report = corrupt::run(options)?;
     print(&report, report.is_success())
 }
 

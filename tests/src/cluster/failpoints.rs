@@ -24,7 +24,7 @@ use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::{DeleteImageRequest, ListImagesRequest};
 use serde::Serialize;
 
-use super::node::{Entrance, SPARE_POOL};
+use super::node::SPARE_POOL;
 use super::{Cluster, Programs, Site};
 use life::Guest;
 use persistent::Persistent;
@@ -159,7 +159,7 @@ async fn one_case(cluster: &Cluster, name: &str, hit: u32, quick: bool) -> Resul
     if name.starts_with("session-") {
         let cluster = Cluster::plan_at(Site::new()?, Programs::mortal()?, 1)?;
         let node = cluster.nodes().first().context("a node")?;
-        node.start(cluster.programs(), Entrance::Init, &[(ENV, &armed)])?;
+        node.start(cluster.programs(), &["--init"], &[(ENV, &armed)])?;
         let client = Persistent::new(&cluster, node, quick)?;
         let outcome = one_life(&cluster, &client, &armed, Subject::Vm(Guest::Bare)).await;
         return outcome.with_context(|| cluster.last_words());
@@ -220,7 +220,7 @@ async fn clear(cluster: &Cluster) -> Result<()> {
     for file in files.filter(|entry| entry.path().is_file()) {
         std::fs::remove_file(file.path())?;
     }
-    let cleared = cluster.until_no_debris(&client, super::fleet::WHOLE).await;
+    let cleared = cluster.until_no_debris(&client, super::formation::WHOLE).await;
     ensure!(cleared.is_ok(), "{cleared:?}");
     Ok(())
 }

@@ -9,12 +9,10 @@ use anyhow::{Context, Result, bail};
 use plasmavmc_proto::api::{ListImagesRequest, host};
 use rand::RngExt;
 
-use super::client::{Client, is_whole};
-use super::node::{API_PORT, CLUSTER_PORT, Entrance, SPARE_POOL};
+use super::client::Client;
+use super::formation::{self, WHOLE};
+use super::node::{API_PORT, CLUSTER_PORT, SPARE_POOL};
 use super::{Node, Programs, Site, until};
-
-/// Enough for debug builds of all programs on a busy machine.
-pub const WHOLE: Duration = Duration::from_secs(60);
 
 /// The servers of one cluster. Dropping it ends all of them.
 #[derive(Debug)]
@@ -50,55 +48,16 @@ impl Cluster {
 
     /// Starts what was planned.
     pub(super) async fn form(&self) -> Result<()> {
-        let Some((first, others)) = self.nodes.split_first() else {
-            bail!("a cluster of none");
-        };
-        first.start(&self.programs, Entrance::Init, &[])?;
-        self.until_whole(&[first]).await?;
-        if others.is_empty() {
-            return Ok(());
-        }
-        let invitation = first.client()?.invitation(u32::try_from(others.len())?).await?;
-        for (index, node) in others.iter().enumerate() {
-            node.start(&self.programs, Entrance::Join(&invitation), &[])?;
-            // One after the other, so that an error points to the member that caused it.
-            let nodes: Vec<&Node> = self.nodes.iter().take(index + 2).collect();
-            self.until_whole(&nodes).await?;
-        }
-        // If a host sent its only heartbeat before the others joined, only that host itself knows that it was alive.
-        let last = self.nodes.last().context("a node")?.client()?;
-        let heard = self.nodes.iter().map(|node| last.until_heartbeats(&node.name));
-        futures::future::try_join_all(heard).await?;
-        Ok(())
-    }
-
-    /// Waits until these nodes agree that they are the cluster, and have heard of all their hosts.
-    async fn until_whole(&self, nodes: &[&Node]) -> Result<()> {
-        for node in nodes {
-            let client = node.client()?;
-            until(
-                &format!("{} in a cluster of {}", node.name, nodes.len()),
-                WHOLE,
-                async || {
-                    if let Some(end) = self.nodes.iter().find_map(Node::ended_by_itself) {
-                        return Err(end);
-                    }
-                    let status = client.status().await.map_err(|status| status.to_string())?;
-                    if is_whole(&status, nodes.len()) {
-                        Ok(())
-                    } else {
-                        Err(format!("{status:?}"))
-                    }
-                },
-            )
-            .await?;
-        }
-        Ok(())
+        formation::init(&self.nodes[0], &self.programs).await?;
+        formation::join(&self.nodes, &self.programs, &[]).await
     }
 
     /// Waits until every node reports the complete cluster.
     pub async fn until_all_whole(&self) -> Result<()> {
-        self.until_whole(&self.nodes.iter().collect::<Vec<_>>()).await
+        for node in &self.nodes {
+            formation::until_whole(node, self.nodes.len()).await?;
+        }
+        Ok(())
     }
 
     pub fn nodes(&self) -> &[Node] {
@@ -150,7 +109,7 @@ impl Cluster {
     /// Restarts a server on its directory. Returns the time of the start.
     pub fn restart(&self, node: &Node, env: &[(&str, &str)]) -> Result<Instant> {
         let started = Instant::now();
-        node.start(&self.programs, Entrance::Again, env)?;
+        node.start(&self.programs, &[], env)?;
         Ok(started)
     }
 
@@ -218,8 +177,7 @@ impl Cluster {
 
     /// The last lines of all logs.
     pub fn last_words(&self) -> String {
-        let words = |node: &Node| format!("--- {}\n{}\n", node.name, node.log_tail(15));
-        self.nodes.iter().map(words).collect()
+        formation::log_tails(&self.nodes, 15)
     }
 }
 

@@ -3,34 +3,29 @@
 //! Clients must be created and used inside [`HostedCluster::run`], because the hosts are not reachable from elsewhere.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use parking_lot::Mutex;
 use plasmavmc_proto::api::Host;
 
-use super::client::{Client, is_whole};
-use super::node::{API_PORT, AUTHORITY, CLUSTER_PORT, settings};
+use super::client::Client;
+use super::formation::{self, WHOLE};
+use super::node::{AUTHORITY, CLUSTER_PORT, DIRECTORY, Node};
 use super::{Programs, until};
 use crate::hosts::{DiskPlan, Hang, Lab, LabPlan, Process, Program};
 
-const WHOLE: Duration = Duration::from_secs(60);
-/// The servers' directory on the hosts' disks.
-const DIRECTORY: &str = "plasmavmc";
 /// The name and directory of the shared pool.
 pub const SHARED_POOL: &str = "shared";
 
 /// One server on each host of a lab.
 #[derive(Debug)]
 pub struct HostedCluster {
-    lab: Lab,
+    lab: Arc<Lab>,
     programs: Programs,
     /// The directory of the shared pool, if there is one.
     shared: Option<PathBuf>,
-    /// The list of images that the hosts offer beside the built-in ones, if there is one.
-    images: Option<PathBuf>,
-    names: Vec<String>,
-    servers: Mutex<Vec<Option<Process>>>,
+    nodes: Vec<Node>,
 }
 
 impl HostedCluster {
@@ -57,20 +52,23 @@ impl HostedCluster {
 
     /// The same, with disks of this kind.
     pub fn build_with(size: usize, disk: DiskPlan) -> Result<Self> {
+        let lab = Arc::new(Lab::build(LabPlan { hosts: size, disk })?);
         Ok(Self {
-            lab: Lab::build(LabPlan { hosts: size, disk })?,
+            nodes: (0..size)
+                .map(|host| Node::on_host(&format!("h{}", host + 1), &lab, host))
+                .collect(),
+            lab,
             programs: Programs::find()?,
             shared: None,
-            images: None,
-            names: (1..=size).map(|number| format!("h{number}")).collect(),
-            servers: Mutex::new(vec![None; size]),
         })
     }
 
     /// The same, with other names than h1, h2 and so on.
     pub fn build_named(names: &[&str], disk: DiskPlan) -> Result<Self> {
         let mut cluster = Self::build_with(names.len(), disk)?;
-        cluster.names = names.iter().map(|name| (*name).to_owned()).collect();
+        for (node, name) in cluster.nodes.iter_mut().zip(names) {
+            node.name = (*name).to_owned();
+        }
         Ok(cluster)
     }
 
@@ -79,6 +77,13 @@ impl HostedCluster {
         let mut cluster = Self::build_with(size, disk)?;
         let directory = cluster.lab.directory().join(SHARED_POOL);
         std::fs::create_dir(&directory).context("making the shared pool")?;
+        let pool = |name: &str, kind: &str, path: &Path| {
+            format!("[[pool]]\nname = {name:?}\nkind = {kind:?}\npath = {path:?}\n")
+        };
+        for host in 0..size {
+            cluster.nodes[host].config = pool("default", "dir", &cluster.dir(host).join("pools/default"))
+                + &pool(SHARED_POOL, "shared", &directory);
+        }
         cluster.shared = Some(directory);
         Ok(cluster)
     }
@@ -88,7 +93,9 @@ impl HostedCluster {
         let mut cluster = Self::build(size)?;
         let file = cluster.lab.directory().join("images.toml");
         std::fs::write(&file, list).context("writing the list of images")?;
-        cluster.images = Some(file);
+        for node in &mut cluster.nodes {
+            node.config = format!("[files]\nimages = {file:?}\n");
+        }
         Ok(cluster)
     }
 
@@ -137,42 +144,17 @@ impl HostedCluster {
 
     /// Founds the cluster with only the first host.
     pub async fn found(&self) -> Result<()> {
-        self.serve(0, &["--init"])?;
-        self.until_whole(0, 1).await
+        formation::init(&self.nodes[0], &self.programs).await
     }
 
     /// Lets all other hosts join.
     pub async fn grow(&self, last: &[&str]) -> Result<()> {
-        let size = self.lab.hosts().len();
-        let first = self.client(0)?;
-        let invitation = first.invitation(u32::try_from(size)?).await?;
-        for host in 1..size {
-            let kind = if host + 1 == size { last } else { &[] };
-            self.serve(host, &[&["--join", &invitation], kind].concat())?;
-            self.until_whole(host, host + 1).await?;
-        }
-        for host in 0..size {
-            self.until_whole(host, size).await?;
-        }
-        // If a host sent its only heartbeat before the others joined, only that host itself knows that it was alive.
-        let beating = if last.is_empty() { size } else { size - 1 };
-        let heard = (0..beating).map(|host| self.until_heartbeats(size - 1, host));
-        futures::future::try_join_all(heard).await?;
-        Ok(())
+        formation::join(&self.nodes, &self.programs, last).await
     }
 
     /// Waits until a host reports that this many hosts form one cluster and are alive.
     pub async fn until_whole(&self, asked: usize, hosts: usize) -> Result<()> {
-        let client = self.client(asked)?;
-        until(&format!("host {asked} in a cluster of {hosts}"), WHOLE, async || {
-            let status = client.status().await.map_err(|status| status.to_string())?;
-            if is_whole(&status, hosts) {
-                Ok(())
-            } else {
-                Err(format!("{status:?}"))
-            }
-        })
-        .await
+        formation::until_whole(&self.nodes[asked], hosts).await
     }
 
     /// The same, with servers that have failpoints.
@@ -241,25 +223,7 @@ impl HostedCluster {
 
     /// The same, with extra environment variables.
     pub fn serve_with(&self, host: usize, how: &[&str], env: &[(&str, &str)]) -> Result<()> {
-        let dir = self.dir(host);
-        let more = self.files() + &self.pools(host)?;
-        settings(&self.lab[host].disk_from_outside().join(DIRECTORY), &more)?;
-        let program = Program::new(&self.programs.server)
-            .arg("--dir")
-            .arg(&dir)
-            .arg("--guard")
-            .arg(&self.programs.guard)
-            .args(["--listen", &self.api(host), "--cluster-listen", &self.member(host)])
-            .args(["--name", &self.name(host), "--allow-files", "/"])
-            .args(how);
-        let program = env
-            .iter()
-            .fold(program, |program, (name, value)| program.env(name, value));
-        let process = self.lab[host].spawn(&program)?;
-        if let Some(slot) = self.servers.lock().get_mut(host) {
-            *slot = Some(process);
-        }
-        Ok(())
+        self.nodes[host].start(&self.programs, how, env)
     }
 
     /// Runs a program on a host until it ends, and returns its output.
@@ -302,28 +266,8 @@ impl HostedCluster {
         Ok(self.lab[host].hang(self.shared_pool()?)?)
     }
 
-    /// The section about files in the settings of a host.
-    fn files(&self) -> String {
-        let images = self.images.as_ref();
-        images.map_or(String::new(), |list| format!("[files]\nimages = {list:?}\n"))
-    }
-
-    /// The pool section in the settings of a host.
-    fn pools(&self, host: usize) -> Result<String> {
-        let Some(shared) = &self.shared else {
-            return Ok(String::new());
-        };
-        let below = "pools/default";
-        let (own, from_outside) = (self.dir(host).join(below), self.dir_from_outside(host));
-        std::fs::create_dir_all(from_outside.join(below)).context("making the host's own pool")?;
-        let pool = |name: &str, kind: &str, path: &Path| {
-            format!("[[pool]]\nname = \"{name}\"\nkind = \"{kind}\"\npath = {path:?}\n")
-        };
-        Ok(pool("default", "dir", &own) + &pool(SHARED_POOL, "shared", shared))
-    }
-
     pub fn client(&self, host: usize) -> Result<Client> {
-        Client::new(&self.api(host), &self.authority(host))
+        self.nodes[host].client()
     }
 
     /// The same, with another limit for each call.
@@ -337,7 +281,7 @@ impl HostedCluster {
     }
 
     pub fn api(&self, host: usize) -> String {
-        format!("{}:{API_PORT}", self.lab[host].ipv4())
+        self.nodes[host].api.clone()
     }
 
     /// The address of the port for other hosts.
@@ -351,12 +295,12 @@ impl HostedCluster {
 
     /// The name of the host with this index.
     pub fn name(&self, host: usize) -> String {
-        self.names[host].clone()
+        self.nodes[host].name.clone()
     }
 
     /// The server of a host, if it was started.
     pub fn server(&self, host: usize) -> Option<Process> {
-        self.servers.lock().get(host).cloned().flatten()
+        self.nodes[host].process()
     }
 
     /// The processes of a host that run this program, with their ids on this machine.
@@ -372,7 +316,7 @@ impl HostedCluster {
 
     /// The index of the host with this name.
     pub fn host_called(&self, wanted: &str) -> Result<usize> {
-        let found = self.names.iter().position(|name| name == wanted);
+        let found = self.nodes.iter().position(|node| node.name == wanted);
         found.with_context(|| format!("no host is called {wanted:?}"))
     }
 
@@ -398,11 +342,6 @@ impl HostedCluster {
 
     /// The last lines of the log of each server.
     pub fn last_words_of(&self, lines: usize) -> String {
-        let servers = self.servers.lock();
-        let words = |(host, server): (usize, &Option<Process>)| {
-            let said = server.as_ref().map_or(String::new(), |server| server.log_tail(lines));
-            format!("--- {}\n{said}\n", self.name(host))
-        };
-        servers.iter().enumerate().map(words).collect()
+        formation::log_tails(&self.nodes, lines)
     }
 }

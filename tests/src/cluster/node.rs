@@ -1,7 +1,8 @@
-//! One server of a cluster, as a process on this machine.
+//! One server of a cluster, on loopback or on a host of a lab.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -9,7 +10,7 @@ use parking_lot::Mutex;
 
 use super::client::Client;
 use super::programs::Programs;
-use crate::hosts::Process;
+use crate::hosts::{Lab, Process, Program};
 
 pub const API_PORT: u16 = 50051;
 pub const CLUSTER_PORT: u16 = 50052;
@@ -17,17 +18,9 @@ pub const CLUSTER_PORT: u16 = 50052;
 pub const SPARE_POOL: &str = "spare";
 /// The certificate authority of the cluster, in the directory of each server.
 pub const AUTHORITY: &str = "tls";
+/// The server's directory on the disk of a host.
+pub(super) const DIRECTORY: &str = "plasmavmc";
 const END: Duration = Duration::from_secs(20);
-
-/// How a server enters its cluster.
-#[derive(Debug, Clone, Copy)]
-pub enum Entrance<'a> {
-    Init,
-    /// With an invitation.
-    Join(&'a str),
-    /// It is already a member.
-    Again,
-}
 
 /// A server, running or not. Its directory stays between runs.
 #[derive(Debug)]
@@ -38,6 +31,10 @@ pub struct Node {
     cluster: String,
     dir: PathBuf,
     log: PathBuf,
+    /// The host that it runs on; `None`: this machine.
+    host: Option<(Arc<Lab>, usize)>,
+    /// More sections of its configuration file.
+    pub(super) config: String,
     process: Mutex<Option<Process>>,
 }
 
@@ -50,8 +47,17 @@ impl Node {
             cluster: format!("{address}:{CLUSTER_PORT}"),
             dir: directory.join(name),
             log: directory.join(format!("{name}.log")),
+            host: None,
+            config: String::new(),
             process: Mutex::new(None),
         }
+    }
+
+    pub(super) fn on_host(name: &str, lab: &Arc<Lab>, index: usize) -> Self {
+        let mut node = Self::plan(name, &lab[index].ipv4().to_string(), lab.directory());
+        node.dir = lab[index].disk_from_outside().join(DIRECTORY);
+        node.host = Some((Arc::clone(lab), index));
+        node
     }
 
     /// Its `--dir`.
@@ -64,68 +70,75 @@ impl Node {
         self.dir.join("pools").join(name)
     }
 
-    /// Starts the server with extra environment variables.
-    pub fn start(&self, programs: &Programs, entrance: Entrance<'_>, env: &[(&str, &str)]) -> Result<()> {
-        let mut process = self.process.lock();
-        let runs = process.as_ref().is_some_and(|process| process.exit().is_none());
-        ensure!(!runs, "{} runs already", self.name);
-        let out = std::fs::File::options().create(true).append(true).open(&self.log)?;
-        let mut command = self.command(programs)?;
-        match entrance {
-            Entrance::Init => {
-                command.arg("--init");
+    /// Starts the server with extra arguments and environment variables.
+    pub fn start(&self, programs: &Programs, arguments: &[&str], env: &[(&str, &str)]) -> Result<()> {
+        let program = self.program(programs)?.args(arguments);
+        let program = env
+            .iter()
+            .fold(program, |program, (name, value)| program.env(name, value));
+        let process = match &self.host {
+            Some((lab, index)) => lab[*index].spawn(&program)?,
+            None => {
+                ensure!(
+                    self.process().is_none_or(|process| process.exit().is_some()),
+                    "{} is already running",
+                    self.name
+                );
+                let out = std::fs::File::options().create(true).append(true).open(&self.log)?;
+                let child = program
+                    .command()
+                    .stdin(Stdio::null())
+                    .stdout(out.try_clone()?)
+                    .stderr(out)
+                    .spawn();
+                Process::adopt(child.context("starting the server")?, self.log.clone())?
             }
-            Entrance::Join(invitation) => {
-                command.args(["--join", invitation]);
-            }
-            Entrance::Again => {}
-        }
-        command
-            .envs(env.iter().copied())
-            .stdin(Stdio::null())
-            .stdout(out.try_clone()?)
-            .stderr(out);
-        let child = command
-            .spawn()
-            .with_context(|| format!("starting {}", programs.server.display()))?;
-        *process = Some(Process::adopt(child, self.log.clone())?);
+        };
+        *self.process.lock() = Some(process);
         Ok(())
     }
 
-    /// The program with the arguments that every start needs.
-    fn command(&self, programs: &Programs) -> Result<Command> {
+    /// Writes the configuration, and returns the program with the arguments that every start needs.
+    fn program(&self, programs: &Programs) -> Result<Program> {
+        let mut config = self.config.clone();
         let spare = self.pool(SPARE_POOL);
-        let pools = match spare.is_dir() {
-            true => format!("[[pool]]\nname = {SPARE_POOL:?}\npath = {spare:?}\n"),
-            false => String::new(),
-        };
-        settings(&self.dir, &pools)?;
-        let mut command = Command::new(&programs.server);
-        command.arg("--dir").arg(&self.dir).arg("--guard").arg(&programs.guard);
-        command.args([
-            "--listen",
-            &self.api,
-            "--cluster-listen",
-            &self.cluster,
-            "--name",
-            &self.name,
-            // Guests and images are in the checkout, which can be anywhere.
-            "--allow-files",
-            "/",
-        ]);
-        // The server reads variables with these names as flags.
-        for (name, _) in std::env::vars_os() {
-            if name.to_string_lossy().starts_with("PLASMAVMC_") {
-                command.env_remove(name);
-            }
+        if spare.is_dir() {
+            config += &format!("[[pool]]\nname = {SPARE_POOL:?}\npath = {spare:?}\n");
         }
-        Ok(command)
+        settings(&self.dir, &config)?;
+        if config.contains("pools/default") {
+            std::fs::create_dir_all(self.pool("default"))?;
+        }
+        let dir = self
+            .host
+            .as_ref()
+            .map_or(self.dir.clone(), |(lab, index)| lab[*index].disk().join(DIRECTORY));
+        Ok(Program::new(&programs.server)
+            .arg("--dir")
+            .arg(dir)
+            .arg("--guard")
+            .arg(&programs.guard)
+            .args([
+                "--listen",
+                &self.api,
+                "--cluster-listen",
+                &self.cluster,
+                "--name",
+                &self.name,
+            ])
+            // Guests and images are in the checkout, which can be anywhere.
+            .args(["--allow-files", "/"]))
+    }
+
+    /// The process of its last start.
+    pub fn process(&self) -> Option<Process> {
+        self.process.lock().clone()
     }
 
     /// Recovers the cluster from the data of this node, with extra arguments. Returns whether it succeeded, and its
     /// output.
     pub fn recover(&self, programs: &Programs, more: &[&str]) -> Result<(bool, String)> {
-        let out = self.command(programs)?.arg("recover").args(more).output()?;
+        let out = self.program(programs)?.command().arg("recover").args(more).output()?;
         let said = [out.stdout, out.stderr].concat();
         Ok((out.status.success(), String::from_utf8_lossy(&said).into_owned()))
     }
@@ -178,13 +191,12 @@ impl Node {
 
     /// How the server ended, unless the test ended it.
     pub fn ended_by_itself(&self) -> Option<String> {
-        let process = self.process.lock();
-        let status = process.as_ref()?.exit()?;
+        let status = self.process()?.exit()?;
         Some(format!("{} ended with {status}: {}", self.name, self.log_tail(10)))
     }
 
     pub fn log_tail(&self, lines: usize) -> String {
-        let text = std::fs::read(&self.log).unwrap_or_default();
+        let text = std::fs::read(self.process().as_ref().map_or(self.log.as_path(), Process::log)).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
         let all: Vec<&str> = text.lines().collect();
         all[all.len().saturating_sub(lines)..].join("\n")
@@ -193,7 +205,7 @@ impl Node {
 
 /// Writes the settings that all test servers share. Guests run under TCG: the tests do not depend on KVM, and it need
 /// not be probed. The limits allow many small VMs.
-pub fn settings(dir: &Path, more: &str) -> Result<()> {
+fn settings(dir: &Path, more: &str) -> Result<()> {
     let file = dir.join("server.toml");
     std::fs::create_dir_all(dir).with_context(|| format!("making {}", dir.display()))?;
     let text = format!("[vms]\naccel = \"tcg\"\nvcpus_per_cpu = 1000\nreserve_memory_mb = 0\n{more}");
@@ -202,6 +214,9 @@ pub fn settings(dir: &Path, more: &str) -> Result<()> {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        self.kill();
+        // A host ends its processes itself.
+        if self.host.is_none() {
+            self.kill();
+        }
     }
 }

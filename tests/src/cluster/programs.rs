@@ -21,22 +21,22 @@ pub struct Programs {
 impl Programs {
     pub fn find() -> Result<Self> {
         Ok(Self {
-            server: find(SERVER_ENV, "plasmavmc-server")?,
-            guard: find(GUARD_ENV, "plasmavmc-guard")?,
-            cli: find(CLI_ENV, "plasmavmc")?,
+            server: find_program(SERVER_ENV, "plasmavmc-server")?,
+            guard: find_program(GUARD_ENV, "plasmavmc-guard")?,
+            cli: find_program(CLI_ENV, "plasmavmc")?,
         })
     }
 
     /// With the server that has failpoints.
     pub fn mortal() -> Result<Self> {
         Ok(Self {
-            server: find(MORTAL_ENV, "plasmavmc-mortal-server")?,
+            server: find_program(MORTAL_ENV, "plasmavmc-mortal-server")?,
             ..Self::find()?
         })
     }
 }
 
-fn find(variable: &str, name: &str) -> Result<PathBuf> {
+pub fn find_program(variable: &str, name: &str) -> Result<PathBuf> {
     if let Some(path) = std::env::var_os(variable) {
         return Ok(PathBuf::from(path));
     }

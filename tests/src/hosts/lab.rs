@@ -66,6 +66,14 @@ impl Lab {
         })
     }
 
+    /// Hosts whose disks are plain directories.
+    pub fn with_hosts(hosts: usize) -> Result<Self, LabError> {
+        Self::build(LabPlan {
+            hosts,
+            disk: DiskPlan::Directory,
+        })
+    }
+
     pub fn hosts(&self) -> &[Host] {
         &self.hosts
     }

@@ -3,7 +3,7 @@
 use std::ffi::{OsStr, OsString};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
-use std::process::{Child, ExitStatus};
+use std::process::{Child, Command, ExitStatus};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -53,6 +53,16 @@ impl Program {
     pub fn log(mut self, name: impl Into<String>) -> Self {
         self.log = Some(name.into());
         self
+    }
+
+    /// The command that runs it on this machine, without the variables that our programs read as flags.
+    pub fn command(&self) -> Command {
+        let mut command = Command::new(&self.path);
+        for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("PLASMAVMC_")) {
+            command.env_remove(name);
+        }
+        command.args(&self.args).envs(self.env.iter().cloned());
+        command
     }
 
     pub(super) fn log_name(&self) -> String {

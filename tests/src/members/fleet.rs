@@ -6,9 +6,10 @@ use std::time::Duration;
 use anyhow::Context;
 use parking_lot::Mutex;
 
+use super::MemberEnv;
 use super::client::MemberClient;
 use super::readiness::{Expectation, await_agreement};
-use super::{MemberEnv, binary};
+use crate::cluster::find_program;
 use crate::hosts::{Host, Lab, Process, Program};
 
 const PORT: u16 = 7400;
@@ -47,7 +48,7 @@ impl<'lab> Fleet<'lab> {
     pub async fn found(lab: &'lab Lab, voters: usize, env: MemberEnv) -> anyhow::Result<Self> {
         let fleet = Self {
             lab,
-            binary: binary()?,
+            binary: find_program("CHAINFIRE_BIN", "chainfire")?,
             env,
             slots: lab.hosts().iter().map(|_| Mutex::default()).collect(),
         };
@@ -86,6 +87,19 @@ impl<'lab> Fleet<'lab> {
             .collect()
     }
 
+    /// The data directory of a member, as the test sees it.
+    pub fn dir(&self, host: usize) -> PathBuf {
+        self.lab[host].disk_from_outside().join("member")
+    }
+
+    pub fn process(&self, host: usize) -> anyhow::Result<Process> {
+        self.slots[host]
+            .lock()
+            .process
+            .clone()
+            .context("the member is not started")
+    }
+
     pub fn address(&self, host: usize) -> String {
         address(&self.lab[host])
     }
@@ -95,9 +109,14 @@ impl<'lab> Fleet<'lab> {
         Ok(MemberClient::new(&self.address(host), limit)?)
     }
 
+    /// The same, with a generous timeout.
+    pub fn admin_client(&self, host: usize) -> anyhow::Result<MemberClient> {
+        self.client(host, ADMIN_CALL)
+    }
+
     /// Waits until all enrolled members agree.
     pub async fn await_whole(&self, expected: Expectation, limit: Duration) -> anyhow::Result<()> {
-        let members = self.enrolled().into_iter().map(|host| self.client(host, ADMIN_CALL));
+        let members = self.enrolled().into_iter().map(|host| self.admin_client(host));
         let members = members.collect::<anyhow::Result<Vec<_>>>()?;
         match await_agreement(&members, expected, limit).await {
             Ok(_) => Ok(()),
@@ -124,7 +143,7 @@ impl<'lab> Fleet<'lab> {
 
     /// The id of the member on a host, from its own status.
     pub async fn member_id(&self, host: usize) -> anyhow::Result<u64> {
-        let status = self.client(host, ADMIN_CALL)?.status().await?;
+        let status = self.admin_client(host)?.status().await?;
         Ok(status.member.context("a status names its member")?.id)
     }
 
@@ -141,7 +160,7 @@ impl<'lab> Fleet<'lab> {
             process.kill();
         }
         slot.enrolled = false;
-        let data = self.lab[host].disk_from_outside().join("member");
+        let data = self.dir(host);
         std::fs::remove_dir_all(&data).with_context(|| format!("removing {}", data.display()))
     }
 

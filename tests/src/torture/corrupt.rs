@@ -18,7 +18,8 @@ use serde::Serialize;
 use super::damage::{self, Damage};
 use super::writes::Writes;
 use crate::history::Guard;
-use crate::members::{Listing, Local, disagreement};
+use crate::hosts::Lab;
+use crate::members::{Expectation, Fleet, Listing, disagreement};
 
 const MEMBERS: usize = 3;
 const KEYS: u64 = 40;
@@ -85,12 +86,17 @@ impl fmt::Display for Fate {
 }
 
 /// Runs all cases.
-pub async fn run(options: &Options) -> anyhow::Result<Report> {
+pub fn run(options: &Options) -> anyhow::Result<Report> {
+    let lab = Lab::with_hosts(MEMBERS)?;
+    lab.run_made(|| run_cases(&lab, options))
+}
+
+async fn run_cases(lab: &Lab, options: &Options) -> anyhow::Result<Report> {
     let seed = options
         .seed
         .unwrap_or_else(|| rand::rng().random_range(0..u64::from(u32::MAX)));
     let mut bench = Bench {
-        local: Local::found(MEMBERS, Vec::new()).await?,
+        fleet: Fleet::found(lab, MEMBERS, Vec::new()).await?,
         random: StdRng::seed_from_u64(seed),
         writes: Writes::default(),
         report: Report {
@@ -112,24 +118,24 @@ pub async fn run(options: &Options) -> anyhow::Result<Report> {
     Ok(bench.report)
 }
 
-struct Bench {
-    local: Local,
+struct Bench<'lab> {
+    fleet: Fleet<'lab>,
     random: StdRng,
     writes: Writes,
     report: Report,
 }
 
-impl Bench {
+impl Bench<'_> {
     async fn case(&mut self, case: u64) -> anyhow::Result<()> {
         let victim = self.random.random_range(0..MEMBERS);
         self.write(20, None).await?;
         if case % 4 == 3 {
-            self.local.client(victim)?.snapshot().await?;
+            self.fleet.admin_client(victim)?.snapshot().await?;
             self.write(10, None).await?;
         }
         let id = self
-            .local
-            .client(victim)?
+            .fleet
+            .admin_client(victim)?
             .status()
             .await?
             .member
@@ -140,16 +146,16 @@ impl Bench {
         let damage;
         if thin {
             let (away, lagging) = ((victim + 1) % MEMBERS, (victim + 2) % MEMBERS);
-            self.local.kill(lagging);
+            self.fleet.kill(lagging);
             // Only the victim and the member that will be away have these writes.
             self.write(10, Some(away)).await?;
             damage = self.spoil(victim)?;
-            self.local.kill(away);
-            self.local.launch(lagging, false)?;
+            self.fleet.kill(away);
+            self.fleet.restart(lagging)?;
             self.launch(victim)?;
             started = Instant::now();
             self.observe_pair(victim, lagging).await?;
-            self.local.launch(away, false)?;
+            self.fleet.restart(away)?;
             self.report.thin_cases += 1;
         } else {
             damage = self.spoil(victim)?;
@@ -172,15 +178,15 @@ impl Bench {
     }
 
     fn spoil(&mut self, victim: usize) -> anyhow::Result<Damage> {
-        self.local.kill(victim);
-        let directory = self.local.members[victim].dir.clone();
+        self.fleet.kill(victim);
+        let directory = self.fleet.dir(victim);
         let damage = damage::inflict(&directory, &mut self.random)?.context("a member without files")?;
         *self.report.by_file.entry(damage::kind(&damage.file)).or_default() += 1;
         Ok(damage)
     }
 
     fn launch(&mut self, victim: usize) -> anyhow::Result<()> {
-        self.local.launch(victim, false)
+        self.fleet.restart(victim)
     }
 
     /// Writes through the given member or any, and records the revision of every write.
@@ -192,7 +198,7 @@ impl Bench {
             let padding = "=".repeat(self.random.random_range(0..1500));
             let value = Value::from(format!("write {number} {padding}"));
             let member = through.unwrap_or_else(|| self.random.random_range(0..MEMBERS));
-            let client = self.local.client(member)?;
+            let client = self.fleet.admin_client(member)?;
             // Guarded by the current revision, so that a retried write takes effect at most once.
             let guard = Guard::Revision(self.writes.last_change(&key));
             let revision = loop {
@@ -237,7 +243,7 @@ impl Bench {
 
     /// Lists all keys, if the member answers quickly.
     async fn glance(&self, member: usize, stale: bool) -> anyhow::Result<Option<Listing>> {
-        let (client, prefix) = (self.local.client(member)?, Key::from(PREFIX));
+        let (client, prefix) = (self.fleet.admin_client(member)?, Key::from(PREFIX));
         let listing = tokio::time::timeout(GLANCE, client.list(&prefix, 0, stale)).await;
         Ok(listing.ok().and_then(Result::ok))
     }
@@ -257,7 +263,7 @@ impl Bench {
     async fn heal(&mut self, victim: usize, started: Instant) -> anyhow::Result<Fate> {
         let mut detail = String::new();
         while started.elapsed() < HEALING {
-            let process = self.local.members[victim].process.clone().context("it was started")?;
+            let process = self.fleet.process(victim)?;
             if let Some(status) = process.exit() {
                 let reason = process.log_tail(1);
                 let silent = status.success() || reason.trim().is_empty();
@@ -269,9 +275,19 @@ impl Bench {
                 });
             }
             self.check_stale(victim).await?;
-            match self.local.await_whole(MEMBERS, true, Duration::ZERO).await {
+            match self
+                .fleet
+                .await_whole(
+                    Expectation {
+                        voters: MEMBERS,
+                        same_state: true,
+                    },
+                    Duration::ZERO,
+                )
+                .await
+            {
                 Ok(()) => {
-                    let status = self.local.client(victim)?.status().await?;
+                    let status = self.fleet.admin_client(victim)?.status().await?;
                     return Ok(Fate::Serves {
                         id: status.member.context("a member")?.id,
                     });
@@ -287,7 +303,7 @@ impl Bench {
     async fn check_digests(&mut self) -> anyhow::Result<()> {
         let mut statuses = Vec::new();
         for member in 0..MEMBERS {
-            statuses.extend(self.local.client(member)?.status().await.ok());
+            statuses.extend(self.fleet.admin_client(member)?.status().await.ok());
         }
         if let Some(detail) = disagreement(&statuses) {
             eprintln!("WRONG: {detail}");
@@ -311,7 +327,11 @@ impl Bench {
             }
         }
         for member in 0..MEMBERS {
-            let listing = self.local.client(member)?.list(&Key::from(PREFIX), 7, false).await?;
+            let listing = self
+                .fleet
+                .admin_client(member)?
+                .list(&Key::from(PREFIX), 7, false)
+                .await?;
             let last = self.writes.last_revision();
             self.report.answers_checked += 1;
             if let Some(fault) = self.writes.fault(last, &listing.rows) {
@@ -323,8 +343,8 @@ impl Bench {
     }
 
     async fn replace(&mut self, victim: usize, old_id: u64) -> anyhow::Result<()> {
-        self.local.kill(victim);
-        let other = self.local.client((victim + 1) % MEMBERS)?;
+        self.fleet.kill(victim);
+        let other = self.fleet.admin_client((victim + 1) % MEMBERS)?;
         let end = Instant::now() + WRITE;
         loop {
             // The other member may have just been started.
@@ -339,8 +359,16 @@ impl Bench {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }
-        std::fs::remove_dir_all(&self.local.members[victim].dir)?;
-        self.local.launch(victim, true)?;
-        self.local.await_whole(MEMBERS, true, HEALING).await
+        std::fs::remove_dir_all(self.fleet.dir(victim))?;
+        self.fleet.join(victim)?;
+        self.fleet
+            .await_whole(
+                Expectation {
+                    voters: MEMBERS,
+                    same_state: true,
+                },
+                HEALING,
+            )
+            .await
     }
 }

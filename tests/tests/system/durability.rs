@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use chainfire::kv::{Key, Value};
 use hyper_util::rt::TokioIo;
-use plasmavmc_tests::members::{Local, MemberClient, MemberEnv};
+use plasmavmc_tests::hosts::Lab;
+use plasmavmc_tests::members::{Fleet, MemberClient, MemberEnv};
 use plasmavmc_tests::torture::Sabotage;
 use plasmavmc_tests::trace::{Clock, SystemCall, Tracer, now};
 use tokio::net::TcpStream;
@@ -63,16 +64,14 @@ impl Evidence {
 /// Makes one put after the other through one member, while all members are traced. Returns for each put how many
 /// members had synced it before the reply was sent.
 fn synced_members_of_each_put(env: MemberEnv) -> Vec<usize> {
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    runtime.block_on(async {
-        let local = Local::found(MEMBERS, env).await.expect("a cluster");
-        let (client, port) = client_with_known_port(&local.members[1].address).await;
-        let tracers: Vec<Tracer> = local
-            .members
-            .iter()
-            .map(|member| {
-                let pid = member.process.as_ref().expect("it runs").pid();
-                Tracer::attach(pid, &local.directory().join(format!("{}.trace", member.name))).expect("a trace")
+    let lab = Lab::with_hosts(MEMBERS).expect("a lab");
+    lab.run_made(async || {
+        let fleet = Fleet::found(&lab, MEMBERS, env).await.expect("a cluster");
+        let (client, port) = client_with_known_port(&fleet.address(1)).await;
+        let tracers: Vec<Tracer> = (0..MEMBERS)
+            .map(|host| {
+                let pid = fleet.process(host).expect("it runs").pid();
+                Tracer::attach(pid, &lab.directory().join(format!("{host}.trace"))).expect("a trace")
             })
             .collect();
 
@@ -92,10 +91,10 @@ fn synced_members_of_each_put(env: MemberEnv) -> Vec<usize> {
         }
 
         let port = port.lock().expect("no panic").expect("the client has connected");
-        let members = local.members.iter().zip(tracers);
+        let members = (0..MEMBERS).zip(tracers);
         let evidence: Vec<Evidence> = members
             .map(|(member, tracer)| Evidence {
-                dir: member.dir.clone(),
+                dir: lab[member].disk().to_owned(),
                 calls: tracer.finish().expect("system calls"),
             })
             .collect();

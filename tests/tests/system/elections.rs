@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use plasmavmc_tests::members::{Expectation, Local, await_agreement};
+use plasmavmc_tests::hosts::Lab;
+use plasmavmc_tests::members::{Expectation, Fleet, await_agreement};
 
 /// Longer than a candidate's first timeout, and shorter than the limit for a vote.
 const SYNC_MS: u64 = 400;
@@ -11,24 +12,34 @@ const ELECTED_WITHIN: Duration = Duration::from_secs(30);
 /// A candidate that started a new election after every timeout would reach thousands of terms.
 const MAX_TERMS: u64 = 3;
 
-async fn elected_on_slow_disks() -> Result<()> {
+async fn elected_on_slow_disks(lab: &Lab) -> Result<()> {
     let slow = ("CHAINFIRE_FAULT_LOG_DELAY_MS".to_owned(), SYNC_MS.to_string());
-    let mut local = Local::found(3, vec![slow]).await?;
+    let fleet = Fleet::found(lab, 3, vec![slow]).await?;
     for round in 0..3 {
-        local.await_whole(3, false, ELECTED_WITHIN).await?;
-        let before = local.client(0)?.status().await?;
+        fleet
+            .await_whole(
+                Expectation {
+                    voters: 3,
+                    same_state: false,
+                },
+                ELECTED_WITHIN,
+            )
+            .await?;
+        let before = fleet.admin_client(0)?.status().await?;
         let ids = before.members.iter().map(|member| (member.id, member.address.clone()));
         let (_, address) = ids
             .into_iter()
             .find(|(id, _)| *id == before.leader_id)
             .context("a leader")?;
-        let place = local.members.iter().position(|member| member.address == address);
+        let place = (0..3).find(|host| fleet.address(*host) == address);
         let leader = place.context("the leader is one of the three")?;
         let killed = Instant::now();
-        local.kill(leader);
+        fleet.kill(leader);
 
         let survivors = (0..3).filter(|index| *index != leader);
-        let survivors = survivors.map(|index| local.client(index)).collect::<Result<Vec<_>>>()?;
+        let survivors = survivors
+            .map(|index| fleet.admin_client(index))
+            .collect::<Result<Vec<_>>>()?;
         let expected = Expectation {
             voters: 3,
             same_state: false,
@@ -46,7 +57,7 @@ async fn elected_on_slow_disks() -> Result<()> {
         let (terms, took) = (after.term - before.term, killed.elapsed());
         println!("round {round}: {terms} terms, {took:?}");
         assert!(terms <= MAX_TERMS, "{terms} terms for one election");
-        local.launch(leader, false)?;
+        fleet.restart(leader)?;
     }
     Ok(())
 }
@@ -56,7 +67,7 @@ mod slow {
 
     #[test]
     fn a_leader_is_elected_though_each_vote_takes_long_to_be_kept() {
-        let runtime = tokio::runtime::Runtime::new().unwrap();
-        runtime.block_on(elected_on_slow_disks()).unwrap();
+        let lab = Lab::with_hosts(3).unwrap();
+        lab.run_made(|| elected_on_slow_disks(&lab)).unwrap();
     }
 }

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use chainfire::kv::{Key, Value};
-use plasmavmc_tests::members::{Local, MemberClient};
+use plasmavmc_tests::hosts::Lab;
+use plasmavmc_tests::members::{Fleet, MemberClient};
 use tokio::task::JoinSet;
 
 const MEMBERS: usize = 3;
@@ -57,19 +58,19 @@ async fn fill(client: &MemberClient) -> Result<()> {
     Ok(())
 }
 
-async fn under_load() -> Result<()> {
-    let local = Local::found(MEMBERS, Vec::new()).await?;
-    fill(&local.client(0)?).await.context("filling")?;
-    let before = local.client(0)?.status().await?;
+async fn under_load(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::found(lab, MEMBERS, Vec::new()).await?;
+    fill(&fleet.admin_client(0)?).await.context("filling")?;
+    let before = fleet.admin_client(0)?.status().await?;
 
     let done = [Work::List, Work::Put, Work::Get].map(|work| (work, Arc::new(AtomicU64::new(0))));
     let (start, started) = tokio::sync::watch::channel(None);
     let failed = Arc::new(AtomicU64::new(0));
     let mut clients = JoinSet::new();
-    for member in &local.members {
+    for member in 0..MEMBERS {
         for (work, done) in &done {
             for _ in 0..CLIENTS {
-                let client = MemberClient::new(&member.address, CALL_LIMIT)?;
+                let client = fleet.client(member, CALL_LIMIT)?;
                 // The client connects with its first call. All connect one after the other, before the load starts.
                 client.get(&Key::from("listed/"), true).await.context("connecting")?;
                 let (work, done) = (*work, Arc::clone(done));
@@ -99,7 +100,7 @@ async fn under_load() -> Result<()> {
     let total: u64 = calls.iter().map(|(_, calls)| calls).sum();
     assert!(failed * 2 < total, "most calls must be answered, or there was no load");
     for index in 0..MEMBERS {
-        let after = local.client(index)?.status().await?;
+        let after = fleet.admin_client(index)?.status().await?;
         assert_eq!(
             (after.term, after.leader_id),
             (before.term, before.leader_id),
@@ -115,7 +116,7 @@ mod slow {
     #[test]
     fn a_leader_is_kept_under_all_the_load_that_its_members_can_be_given() {
         chainfire::descriptors::raise_limit();
-        let runtime = tokio::runtime::Runtime::new().unwrap();
-        runtime.block_on(under_load()).unwrap();
+        let lab = Lab::with_hosts(3).unwrap();
+        lab.run_made(|| under_load(&lab)).unwrap();
     }
 }
