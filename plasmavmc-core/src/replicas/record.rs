@@ -10,7 +10,7 @@ use crate::transaction::Transaction;
 use crate::view::{ClusterView, VmView};
 
 /// The first record of a VM on this host, and the id of its only copy. `live`: its QEMU runs; otherwise it is about to
-/// start. `None`: the VM is not placed here, or has a record.
+/// start. `None`: the VM is deleted, is not placed here, or has a record.
 pub fn create(
     view: &ClusterView,
     vm: VmId,
@@ -19,6 +19,8 @@ pub fn create(
     live: bool,
 ) -> Option<(CopiesEpoch, Transaction)> {
     let known = view.vms.get(&vm).filter(|known| known.copies.is_none())?;
+    // The keeper would remove the record of a deleted VM again, and repeat both for as long as a start waits.
+    known.record.as_ref().filter(|record| !record.value.is_deleted())?;
     let placement = known.placement.as_ref().filter(|at| at.value.host == me)?;
     // With the status, so that it cannot arrive late, beside a QEMU of the next attempt.
     let write = Transaction::new()
