@@ -12,12 +12,13 @@ use chainfire::kv::Kv;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
+use plasmavmc_core::admission::Admitter;
 use plasmavmc_core::operations;
 use plasmavmc_core::scope::Scope;
 use plasmavmc_core::view::{ClusterView, Heard};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Cache, Engine, Store, Transaction};
-use plasmavmc_types::{HostId, Invalid, OperationId, Requester, Task, VmId, VmRef};
+use plasmavmc_types::{HostId, Invalid, OperationId, Requester, Role, Task, VmId, VmRef};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -83,6 +84,15 @@ impl std::ops::Deref for Backend {
 }
 
 impl Backend {
+    /// The admission rules for this caller.
+    pub fn admitter(&self, role: Role) -> Admitter<'_> {
+        Admitter {
+            scope: &self.scope,
+            role,
+            voters: *self.voters.borrow(),
+        }
+    }
+
     pub fn new(
         kv: Arc<dyn Kv>,
         cache: Cache,

@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use plasmavmc_core::events;
+use plasmavmc_core::lifecycle::Rejection;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::WatchEventsRequest;
@@ -39,7 +40,7 @@ pub(super) async fn watch(
     role: Role,
 ) -> Result<mpsc::Receiver<Outcome>, ApiError> {
     if !request.by.is_empty() && role < Role::Admin {
-        return Err(ApiError::NeedsAdmin("view the audit log".to_owned()));
+        return Err(Rejection::needs_admin("view the audit log".to_owned()).into());
     }
     let permit = backend.watch_permit()?;
     backend.catch_up().await?;

@@ -2,6 +2,7 @@
 
 use std::num::NonZeroU32;
 
+use plasmavmc_core::lifecycle::Rejection;
 use plasmavmc_core::migration::{balance, drain};
 use plasmavmc_core::operations::plans;
 use plasmavmc_core::protection::{Fate, after_loss};
@@ -92,7 +93,7 @@ fn seen(backend: &Backend, view: &ClusterView, heard: &Heard, id: HostId) -> Opt
 
 async fn plan_balance(backend: &Backend) -> Result<api::BalancePlan, ApiError> {
     if backend.scope.is_limited() {
-        return Err(ApiError::NeedsFullView("balance the hosts"));
+        return Err(Rejection::needs_full_view("balance the hosts").into());
     }
     backend.catch_up().await?;
     Ok(backend.look(|view, heard| {
@@ -357,7 +358,7 @@ impl HostService for Api {
 async fn begin_balance(api: &Api, request: Request<api::BalanceHostsRequest>) -> Answer {
     let call = Call::new(api, "BalanceHosts", request, |it| (&mut it.request_id, &mut it.wait))?;
     if call.backend.scope.is_limited() {
-        return Err(ApiError::NeedsFullView("balance the hosts").into());
+        return Err(ApiError::from(Rejection::needs_full_view("balance the hosts")).into());
     }
     call.begin(|items, view, heard| Ok(plans::balance(items, view, heard)))
         .await

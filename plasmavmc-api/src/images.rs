@@ -4,6 +4,7 @@ pub mod create;
 
 use std::time::Duration;
 
+use plasmavmc_core::lifecycle::Rejection;
 use plasmavmc_core::scope::Scope;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::volumes::drop_image;
@@ -146,14 +147,14 @@ fn with_right_to_replace(role: Role, mut request: PullImageRequest) -> PullImage
 pub fn refuse_replacing(view: &ClusterView, role: Role, name: &str, replace: bool) -> Result<(), ApiError> {
     let is_known = || view.images.keys().any(|known| known.as_str() == name);
     match role < Role::Admin && (replace || is_known()) {
-        true => Err(ApiError::NeedsAdmin(format!("replace image {name}"))),
+        true => Err(Rejection::needs_admin(format!("replace image {name}")).into()),
         false => Ok(()),
     }
 }
 
 pub(super) fn refuse_deleting(role: Role, name: &str) -> Result<(), ApiError> {
     if role < Role::Admin {
-        return Err(ApiError::NeedsAdmin(format!("delete image {name}")));
+        return Err(Rejection::needs_admin(format!("delete image {name}")).into());
     }
     Ok(())
 }
@@ -173,7 +174,7 @@ pub fn new_name(name: &str) -> Result<ImageName, Invalid> {
 /// A host reaches more than its users do: services of its own machine, and networks that they are not in.
 fn refuse_url(role: Role, url: &str) -> Result<(), ApiError> {
     if role < Role::Admin && !url.is_empty() {
-        return Err(ApiError::NeedsAdmin("download an image from a custom URL".to_owned()));
+        return Err(Rejection::needs_admin("download an image from a custom URL".to_owned()).into());
     }
     let site = url.split_once("://").map_or("", |(_, rest)| rest);
     let site = site.split(['/', '?', '#']).next().unwrap_or_default();

@@ -83,7 +83,6 @@ use plasmavmc_store::CommitLatency;
 pub use backend::Backend;
 pub use error::{ApiError, BrowserError, ClusterError, DOMAIN, TokenError};
 pub use local::LocalHost;
-pub use networks::free_private;
 
 /// This server as a member of a cluster.
 ///

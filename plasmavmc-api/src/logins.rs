@@ -13,6 +13,7 @@ use std::time::Duration;
 use argon2::{Argon2, PasswordHasher, PasswordVerifier};
 use chainfire::transport::{Remote, client_network};
 use parking_lot::Mutex;
+use plasmavmc_core::lifecycle::Rejection;
 use plasmavmc_core::logins;
 use plasmavmc_core::logins::{BROWSER_MS, LINK_MS};
 use plasmavmc_core::view::ClusterView;
@@ -163,7 +164,7 @@ pub async fn set_password(
         problem: problem.to_owned(),
     };
     if caller.who != *name && caller.role < Role::Admin {
-        return Err(ApiError::NeedsAdmin("set another user's password".to_owned()));
+        return Err(Rejection::needs_admin("set another user's password".to_owned()).into());
     }
     if !password.is_empty() && !PASSWORD_LETTERS.contains(&password.chars().count()) {
         return Err(field("password", "must have 8 to 256 characters"));

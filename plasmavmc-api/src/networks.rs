@@ -1,9 +1,8 @@
 //! `plasmavmc.NetworkService`.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::collections::BTreeMap;
 
-use ipnet::Ipv4Net;
+use plasmavmc_core::subnets::{free_private, refuse_conflict, refuse_unknown_hosts};
 use plasmavmc_core::view::{ClusterView, Stored};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::network_service_server::NetworkService;
@@ -13,9 +12,7 @@ use plasmavmc_proto::api::{
 };
 use plasmavmc_proto::convert::network::network_from_api;
 use plasmavmc_store::{Key, TheCluster, Transaction};
-use plasmavmc_types::{
-    CardName, HostName, HostRecord, Invalid, Network, NetworkKind, NicNetwork, Private, ShortName, VlanId,
-};
+use plasmavmc_types::{CardName, Invalid, Network, NicNetwork, ShortName};
 use tonic::{Request, Response, Status};
 
 use crate::Api;
@@ -88,44 +85,23 @@ pub(super) async fn create(backend: &Backend, wanted: api::Network) -> Result<ap
 }
 
 /// Reads a network. What the cluster chose for the one that has its name stays.
-pub(super) fn read(view: &ClusterView, wanted: api::Network) -> Result<Network, ApiError> {
+pub(super) fn read(view: &ClusterView, wanted: api::Network) -> Result<Network, Invalid> {
     let known = view.networks.iter().find(|(name, _)| name.as_str() == wanted.name);
     let free = || match known.and_then(|(_, known)| known.value.private()) {
         Some(private) => Ok(private.clone()),
         None => free_private(view),
     };
-    Ok(network_from_api(wanted, free)?)
+    network_from_api(wanted, free)
 }
 
-/// Refuses a new network that would be in the way of something else.
-pub(super) fn refuse_conflict(view: &ClusterView, network: &Network) -> Result<(), ApiError> {
-    refuse_unknown_hosts(view, network, None)?;
-    refuse_overlap(view, network)?;
-    refuse_same_vlan(view, network)
-}
-
-/// The update that makes one network of another, if there is one: only bridges can change.
-pub(super) fn update_between(
-    view: &ClusterView,
-    known: &Network,
-    wanted: &Network,
-) -> Result<Option<UpdateNetworkRequest>, ApiError> {
-    let (NetworkKind::Lan(had), NetworkKind::Lan(has)) = (&known.kind, &wanted.kind) else {
-        return Ok(None);
-    };
-    if (had.direct, had.vlan) != (has.direct, has.vlan) {
-        return Ok(None);
+/// The request that changes the bridges of one network to those of another.
+pub(super) fn update_between(old: &api::Network, new: &api::Network) -> UpdateNetworkRequest {
+    let removed = old.bridges.keys().map(|host| (host.clone(), String::new()));
+    UpdateNetworkRequest {
+        name: new.name.clone(),
+        bridge: new.bridge.clone(),
+        bridges: removed.chain(new.bridges.clone()).collect(),
     }
-    refuse_unknown_hosts(view, wanted, Some(known))?;
-    let gone = had.bridges.keys().filter(|host| !has.bridges.contains_key(*host));
-    let gone = gone.map(|host| (host.to_string(), String::new()));
-    let bridges = has.bridges.iter();
-    let bridges = bridges.map(|(host, bridge)| (host.to_string(), bridge.to_string()));
-    Ok(Some(UpdateNetworkRequest {
-        name: wanted.name.to_string(),
-        bridge: has.bridge.to_string(),
-        bridges: bridges.chain(gone).collect(),
-    }))
 }
 
 fn find(backend: &Backend, name: &ShortName) -> Option<api::Network> {
@@ -133,85 +109,6 @@ fn find(backend: &Backend, name: &ShortName) -> Option<api::Network> {
         let network = view.networks.get(name)?;
         Some(shown(view, &network.value))
     })
-}
-
-/// A number and a subnet that no other private network has.
-pub fn free_private(view: &ClusterView) -> Result<Private, Invalid> {
-    let privates: Vec<&Private> = privates(view).map(|(_, private)| private).collect();
-    let number = (1..).find(|number| privates.iter().all(|private| private.number != *number));
-    let overlaps = |subnet: &Ipv4Net| privates.iter().any(|private| overlap(&private.subnet, subnet));
-    let mut subnets = (1..=u8::MAX).filter_map(|third| Ipv4Net::new([10, 90, third, 0].into(), 24).ok());
-    match number.zip(subnets.find(|subnet| !overlaps(subnet))) {
-        Some((number, subnet)) => Private::new(number, subnet, true),
-        None => Err(Invalid::whole(
-            "subnet",
-            "cannot be assigned automatically: all subnets from 10.90.1.0/24 to 10.90.255.0/24 \
-             are in use",
-        )),
-    }
-}
-
-fn privates(view: &ClusterView) -> impl Iterator<Item = (&ShortName, &Private)> {
-    let networks = view.networks.iter();
-    networks.filter_map(|(name, network)| Some((name, network.value.private()?)))
-}
-
-fn overlap(one: &Ipv4Net, other: &Ipv4Net) -> bool {
-    one.contains(other) || other.contains(one)
-}
-
-fn refuse_overlap(view: &ClusterView, network: &Network) -> Result<(), ApiError> {
-    let Some(private) = network.private() else {
-        return Ok(());
-    };
-    let subnet = private.subnet;
-    let ip_of = |host: &HostRecord| -> Option<Ipv4Addr> {
-        let address: SocketAddrV4 = host.cluster_address()?.as_str().parse().ok()?;
-        Some(*address.ip())
-    };
-    let is_inside = |host: &&HostRecord| ip_of(host).is_some_and(|ip| subnet.contains(&ip));
-    if let Some(host) = view.host_records().find(is_inside) {
-        return Err(ApiError::Field {
-            field: "subnet".to_owned(),
-            problem: format!(
-                "is {subnet}, which overlaps the network of host {}: choose another subnet",
-                host.name()
-            ),
-        });
-    }
-    match privates(view).find(|(_, other)| overlap(&other.subnet, &private.subnet)) {
-        None => Ok(()),
-        Some((other, known)) => Err(ApiError::Field {
-            field: "subnet".to_owned(),
-            problem: format!(
-                "is {}, which overlaps network {other} ({})",
-                private.subnet, known.subnet
-            ),
-        }),
-    }
-}
-
-/// Each host has one bridge for a VLAN, so two networks would be the same one.
-fn refuse_same_vlan(view: &ClusterView, network: &Network) -> Result<(), ApiError> {
-    let vlan_of = |network: &Network| -> Option<VlanId> {
-        match &network.kind {
-            NetworkKind::Lan(lan) => lan.vlan,
-            NetworkKind::Private(_) => None,
-        }
-    };
-    let Some(vlan) = vlan_of(network) else {
-        return Ok(());
-    };
-    match view.networks.values().find(|other| vlan_of(&other.value) == Some(vlan)) {
-        None => Ok(()),
-        Some(other) => Err(ApiError::Field {
-            field: "vlan".to_owned(),
-            problem: format!(
-                "is {vlan}, which is already in use by network {}: use that network instead",
-                other.value.name
-            ),
-        }),
-    }
 }
 
 /// Changes what the request names, so that two callers do not undo each other's changes.
@@ -246,26 +143,6 @@ pub(super) async fn update(backend: &Backend, request: UpdateNetworkRequest) -> 
     })
     .await?;
     find(backend, &name).ok_or_else(unknown)
-}
-
-/// A misspelt host would get the default bridge, which may be another network there.
-fn refuse_unknown_hosts(view: &ClusterView, network: &Network, before: Option<&Network>) -> Result<(), ApiError> {
-    let bridges = |network: &Network| -> BTreeSet<HostName> {
-        match &network.kind {
-            NetworkKind::Lan(lan) => lan.bridges.keys().cloned().collect(),
-            NetworkKind::Private(_) => BTreeSet::new(),
-        }
-    };
-    let before = before.map(bridges).unwrap_or_default();
-    let new = bridges(network);
-    let mut hosts = new.difference(&before);
-    match hosts.find(|host| view.host_named(host.as_str()).is_none()) {
-        None => Ok(()),
-        Some(host) => Err(ApiError::Field {
-            field: format!("bridges.{host}"),
-            problem: "refers to a host that does not exist".to_owned(),
-        }),
-    }
 }
 
 pub(super) async fn delete(backend: &Backend, name: &str) -> Result<(), ApiError> {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use plasmavmc_core::lifecycle::Rejection;
 use plasmavmc_core::operations::cancel;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
@@ -139,14 +140,14 @@ pub(super) async fn cancel(backend: &Backend, id: &str) -> Result<api::Operation
             return Ok(None);
         }
         if operation.value.vm().is_none() && !backend.scope.lists(view, &operation.value) {
-            return Err(ApiError::NeedsFullView("cancel other users' operations"));
+            return Err(Rejection::needs_full_view("cancel other users' operations").into());
         }
         let is_upgrade = operation
             .value
             .workflow()
             .is_some_and(|it| it.kind == WorkflowKind::Upgrade);
         if is_upgrade && backend.requester.as_ref().is_some_and(|by| by.role < Role::Admin) {
-            return Err(ApiError::NeedsAdmin("cancel an upgrade".to_owned()));
+            return Err(Rejection::needs_admin("cancel an upgrade".to_owned()).into());
         }
         let vm = operation.value.vm().and_then(|vm| view.vms.get(&vm));
         Ok(Some(cancel::cancel(operation, vm, wall_ms())?))

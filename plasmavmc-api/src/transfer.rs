@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
+use plasmavmc_core::admission::Admitter;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::restored;
 use plasmavmc_core::scope::Scope;
@@ -21,7 +22,7 @@ use uuid::Uuid;
 
 use crate::backups::refused;
 use crate::backups::restore::new_record;
-use crate::vms::planned::Planner;
+use crate::vms::create::parse_new;
 use crate::{Api, ApiError, Backend, find_host};
 
 /// A client may wait for another system to shut a VM down.
@@ -45,12 +46,12 @@ pub async fn next(input: &mut Streaming<ImportVmRequest>) -> Result<ImportVmRequ
 
 /// The VM that the first message of an import asks for.
 pub fn imported(view: &ClusterView, voters: usize, vm: VmId, first: &ImportVmRequest) -> Result<VmRecord, ApiError> {
-    let planner = Planner {
+    let admitter = Admitter {
         scope: &Scope::All,
         role: Role::Admin,
         voters,
     };
-    let (spec, number) = planner.create(view, vm, &first.vm.clone().unwrap_or_default())?;
+    let (spec, number, _) = admitter.create(view, view, vm, parse_new(view, &first.vm.clone().unwrap_or_default())?)?;
     let unfit = spec
         .disks
         .iter()

@@ -10,6 +10,7 @@ use plasmavmc_types::OperationError;
 pub enum Code {
     DeadlineExceeded,
     NotFound,
+    AlreadyExists,
     PermissionDenied,
     ResourceExhausted,
     /// The state of the VM or the cluster does not allow this; the same call fails again.
@@ -26,6 +27,7 @@ impl Code {
         match self {
             Code::DeadlineExceeded => 4,
             Code::NotFound => 5,
+            Code::AlreadyExists => 6,
             Code::PermissionDenied => 7,
             Code::ResourceExhausted => 8,
             Code::FailedPrecondition => 9,

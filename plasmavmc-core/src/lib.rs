@@ -40,6 +40,7 @@
 #![forbid(unsafe_code)]
 
 pub mod addresses;
+pub mod admission;
 pub mod alerts;
 pub mod audit;
 pub mod backups;
@@ -74,6 +75,7 @@ pub mod scope;
 pub mod session;
 pub mod snapshots;
 pub mod stored;
+pub mod subnets;
 pub mod terms;
 pub mod transaction;
 pub mod unknown;

@@ -14,7 +14,6 @@ use chainfire::raft::timing::Timing;
 use chainfire::service::Server;
 use chainfire::transport::Accepts;
 use clap::Parser;
-use tokio::sync::watch;
 use tracing_subscriber::EnvFilter;
 
 /// Run a member of a cluster.

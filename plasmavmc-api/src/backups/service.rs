@@ -1,5 +1,6 @@
 //! `plasmavmc.BackupService`.
 
+use plasmavmc_core::lifecycle::Rejection;
 use plasmavmc_core::problem::{BySubject, Problem};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::{backups, restored, snapshots};
@@ -167,7 +168,7 @@ impl BackupService for Api {
     ) -> Result<Response<BackupSettings>, Status> {
         let backend = self.backend(&request)?;
         if backend.scope.is_limited() {
-            return Err(ApiError::NeedsFullView("view backup targets and plans").into());
+            return Err(ApiError::from(Rejection::needs_full_view("view backup targets and plans")).into());
         }
         backend.catch_up().await?;
         Ok(Response::new(backend.cache.read(targets::settings)))

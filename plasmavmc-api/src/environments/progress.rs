@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
+use plasmavmc_core::environments::plan::{After, Until};
 use plasmavmc_proto::api::apply_environment_response::State;
 use plasmavmc_proto::api::{ApplyEnvironmentResponse, OperationError};
 use tokio::sync::watch;
@@ -14,29 +15,6 @@ use tonic_types::StatusExt;
 
 use crate::error::ApiError;
 use crate::shares::Share;
-
-/// What has to be reached before another change begins.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Until {
-    /// The object exists. A new VM may still be starting.
-    Made,
-    Done,
-}
-
-/// A change that has to come first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct After {
-    pub change: usize,
-    pub until: Until,
-}
-
-impl After {
-    /// Waits until the change at this position has succeeded.
-    pub fn done(change: usize) -> Self {
-        let until = Until::Done;
-        Self { change, until }
-    }
-}
 
 /// The state of all changes.
 #[derive(Debug)]

@@ -7,6 +7,7 @@ mod environments;
 
 pub use environments::EnvironmentError;
 
+use plasmavmc_core::admission::AdmissionError;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -59,21 +60,10 @@ pub enum ApiError {
          VM first"
     )]
     NetworkInUse { network: String, vm: String },
-    #[error("VM {0} already exists: update it, delete it, or choose another name")]
-    NameTaken(String),
-    #[error("the name {0} is already in use: choose another one")]
-    NameHidden(String),
-    #[error("vmid {0} is already in use: choose another, or omit it to assign one automatically")]
-    VmidTaken(u32),
     #[error("request ID {0} was already used for a different request: use a new ID for each request")]
     RequestIdReused(String),
     #[error("the VM of request {0} has since been deleted")]
     RequestOutlived(String),
-    #[error(
-        "the VM was modified by another request (generation {now}, expected {asked}): reload it \
-         and try again"
-    )]
-    StaleGeneration { asked: u64, now: u64 },
     #[error("{}", .0.message)]
     Rejected(Rejection),
     #[error(transparent)]
@@ -161,10 +151,6 @@ pub enum ApiError {
         way_to(*needed, who)
     )]
     RoleTooLow { who: String, role: Role, needed: Role },
-    #[error("only an admin can {0}: ask an admin, or run this as root on a host")]
-    NeedsAdmin(String),
-    #[error("only users with access to all VMs can {0}: ask an admin")]
-    NeedsFullView(&'static str),
     #[error("user {0} not found")]
     UserNotFound(String),
     #[error("user {0} already exists: choose another name, or remove that user first")]
@@ -438,12 +424,9 @@ impl ApiError {
             ApiError::HostNotFound(_) => (Code::NotFound, "HOST_NOT_FOUND"),
             ApiError::OperationNotFound(_) => (Code::NotFound, "OPERATION_NOT_FOUND"),
             ApiError::NetworkNotFound(_) => (Code::NotFound, "NETWORK_NOT_FOUND"),
-            ApiError::NameTaken(_) | ApiError::NameHidden(_) => (Code::AlreadyExists, "NAME_TAKEN"),
             ApiError::NetworkNameTaken(_) | ApiError::UserNameTaken(_) => (Code::AlreadyExists, "NAME_TAKEN"),
             ApiError::NetworkInUse { .. } => (Code::FailedPrecondition, "NETWORK_IN_USE"),
-            ApiError::VmidTaken(_) => (Code::AlreadyExists, "VMID_TAKEN"),
             ApiError::RequestIdReused(_) => (Code::AlreadyExists, "REQUEST_ID_REUSED"),
-            ApiError::StaleGeneration { .. } => (Code::Aborted, "STALE_GENERATION"),
             ApiError::Rejected(rejection) => (code_of(rejection.code.number()), rejection.reason),
             ApiError::OperationEnded(operation) => row_of_ended(operation),
             ApiError::PoolNotFound(_) => (Code::NotFound, "POOL_NOT_FOUND"),
@@ -472,8 +455,6 @@ impl ApiError {
             ApiError::Browser(error) => error.row(),
             ApiError::AlertNotSent(_) => (Code::FailedPrecondition, "ALERT_NOT_SENT"),
             ApiError::RoleTooLow { .. } => (Code::PermissionDenied, "ROLE_TOO_LOW"),
-            ApiError::NeedsAdmin(_) => (Code::PermissionDenied, "NEEDS_ADMIN"),
-            ApiError::NeedsFullView(_) => (Code::PermissionDenied, "NEEDS_FULL_VIEW"),
             ApiError::UserNotFound(_) => (Code::NotFound, "USER_NOT_FOUND"),
 
             ApiError::ImageNameTaken { .. } => (Code::AlreadyExists, "IMAGE_NAME_TAKEN"),
@@ -503,7 +484,6 @@ impl ApiError {
     fn facts(&self) -> Vec<(String, String)> {
         let fact = |key: &str, value: &dyn ToString| (key.to_owned(), one_line(&value.to_string(), MESSAGE_BYTES));
         match self {
-            ApiError::StaleGeneration { now, .. } => vec![fact("generation", now)],
             ApiError::Kv(KvError::NoLeader { .. }) => vec![fact("remedy", &NO_QUORUM_REMEDY)],
             ApiError::Rejected(rejection) => rejection
                 .operation
@@ -617,6 +597,16 @@ impl From<WriteError> for ApiError {
             WriteError::Kv(error) => ApiError::Kv(error),
             WriteError::Raced => ApiError::Contended { tries: 1 },
             error @ WriteError::Unguarded { .. } => ApiError::Internal(error.to_string()),
+        }
+    }
+}
+
+impl From<AdmissionError> for ApiError {
+    fn from(error: AdmissionError) -> Self {
+        match error {
+            AdmissionError::Invalid(invalid) => Self::Invalid(invalid),
+            AdmissionError::Field { field, problem } => Self::Field { field, problem },
+            AdmissionError::Rejected(rejection) => Self::Rejected(rejection),
         }
     }
 }

@@ -1,5 +1,6 @@
 //! CreateImage: an image from a disk of a VM, made on the host that has the disk.
 
+use plasmavmc_core::lifecycle::Rejection;
 use plasmavmc_core::originals::{Original, original};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::CreateImageRequest;
@@ -19,7 +20,7 @@ pub fn find(backend: &Backend, request: &CreateImageRequest) -> Result<Original,
             record.map_or(0, |record| record.value.generation().get()),
         );
         if asked != 0 && asked != now {
-            return Err(ApiError::StaleGeneration { asked, now });
+            return Err(Rejection::stale_generation(asked, now).into());
         }
         Ok(original(view, vm, &request.disk)?)
     })

@@ -85,7 +85,7 @@ pub async fn act(backend: &Backend, order: Order, asked: Asked, caller: Caller) 
         });
     }
     if order.keep_disks && backend.scope.is_limited() {
-        return Err(ApiError::NeedsFullView("keep the disks when deleting a VM"));
+        return Err(Rejection::needs_full_view("keep the disks when deleting a VM").into());
     }
     let id = begun(backend, &order, &asked).await?;
     if order.waits {
@@ -137,7 +137,7 @@ pub fn decide(
     let now = record.generation().get();
     if order.generation != 0 && order.generation != now {
         let asked = order.generation;
-        return Err(ApiError::StaleGeneration { asked, now });
+        return Err(Rejection::stale_generation(asked, now).into());
     }
     let (open, shown) = (view.open_operations(id), visible::vm(view, heard, id));
     let mut admission = match order.kind {

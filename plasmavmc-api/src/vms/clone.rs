@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use plasmavmc_core::admission::refuse_name;
 use plasmavmc_core::operations::plans;
 use plasmavmc_core::operations::workflow::Builder;
 use plasmavmc_core::view::ClusterView;
@@ -16,7 +17,6 @@ use uuid::Uuid;
 
 use super::create::Creation;
 use super::images::file_of;
-use super::limited::refuse_name;
 use crate::backend::Backend;
 use crate::error::ApiError;
 use crate::images::Expected;

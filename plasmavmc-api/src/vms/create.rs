@@ -1,25 +1,20 @@
 //! CreateVm.
 
-use plasmavmc_core::addresses::with_addresses;
-use plasmavmc_core::ha;
+use plasmavmc_core::admission::{NewVm, refuse_name};
 use plasmavmc_core::lifecycle::Admission;
-use plasmavmc_core::replicas::record;
-use plasmavmc_core::scope::find_referenced;
+use plasmavmc_core::scope::{Scope, find_referenced};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
 use plasmavmc_proto::convert::spec::{refuse_large, spec_from_api};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Request, Transaction, failpoint};
 use plasmavmc_types::{
-    OperationId, OperationKind, OperationState, PowerWanted, Role, VmId, VmNumber, VmRecord, VmRecordParts, VmSpec,
+    Invalid, OperationId, OperationKind, OperationState, PowerWanted, Role, VmId, VmNumber, VmRecord, VmRecordParts,
 };
-use prost::Message;
 use uuid::Uuid;
 
 use super::images::{apply_defaults, take_images};
-use super::limited::{label, refuse_escape, refuse_name};
-use super::reach::refuse_reach;
-use super::{hear_of_bridges, new_mac, shown, unknown_names};
+use super::{hear_of_bridges, new_mac, shown};
 use crate::backend::Backend;
 use crate::caller::Caller;
 use crate::error::ApiError;
@@ -92,13 +87,15 @@ impl<'a> Creation<'a> {
     /// Checks a request, and returns the transaction that creates the VM and its operation.
     pub fn decide(&mut self, view: &ClusterView, request: &api::CreateVmRequest) -> Result<Transaction, ApiError> {
         let scope = &self.backend.scope;
-        let voters = *self.backend.voters.borrow();
+
         // If many VMs are created at once, they must not all want the next address again and again.
         let skipped = rand::random::<u32>() % (1 + MORE_ADDRESSES * self.conflicts.saturating_sub(1));
-        let (spec, number) = specified(&scope.told(view), voters, self.vm, request, skipped)?;
-        refuse_reach(self.role, &spec, None)?;
-        refuse_escape(scope, &spec, None)?;
-        let write = scope.charged(view, self.vm, &spec, Transaction::new())?;
+        let visible = scope.told(view);
+        let new = NewVm {
+            skipped_addresses: skipped as usize,
+            ..parse_new(&visible, request)?
+        };
+        let (spec, number, write) = self.backend.admitter(self.role).create(view, &visible, self.vm, new)?;
         refuse_name(scope, view, self.vm, &spec.name)?;
         let number = self.number(view, number)?;
         self.conflicts += 1;
@@ -135,7 +132,6 @@ impl<'a> Creation<'a> {
 
     fn number(&mut self, view: &ClusterView, requested: Option<VmNumber>) -> Result<VmNumber, ApiError> {
         match requested {
-            Some(number) if view.numbers.contains_key(&number) => Err(ApiError::VmidTaken(number.get())),
             Some(number) => Ok(number),
             None => {
                 drop(self.held.take());
@@ -159,24 +155,15 @@ pub(super) fn asked(request: &api::CreateVmRequest) -> Result<Asked, ApiError> {
 }
 
 /// The specification in a request, unless it is too large to look at.
-pub(crate) fn spec_in(request: &api::CreateVmRequest) -> Result<api::VmSpec, ApiError> {
-    // Its fields have the same numbers in both messages; a test compares them.
-    let mut spec = api::VmSpec::decode(request.encode_to_vec().as_slice())
-        .map_err(|error| ApiError::Internal(format!("failed to convert a request to a spec: {error}")))?;
+pub(crate) fn spec_in(request: &api::CreateVmRequest) -> Result<api::VmSpec, Invalid> {
+    let mut spec = super::update::spec_of(request);
     refuse_large(&spec)?;
     apply_defaults(&mut spec);
     Ok(spec)
 }
 
-/// Checks a request, and reports everything that is wrong with it at once. `skipped` free addresses are left to others.
-/// Returns the specification of the new VM, and the number that is asked for.
-pub(super) fn specified(
-    view: &ClusterView,
-    voters: usize,
-    vm: VmId,
-    request: &api::CreateVmRequest,
-    skipped: u32,
-) -> Result<(VmSpec, Option<VmNumber>), ApiError> {
+/// Converts a request. Its mistakes are collected, so that admission reports them together with its own.
+pub(crate) fn parse_new(view: &ClusterView, request: &api::CreateVmRequest) -> Result<NewVm, Invalid> {
     let mut spec = spec_in(request)?;
     let mut checks = plasmavmc_types::Checks::of("VM");
     for (field, problem) in take_images(view, &mut spec) {
@@ -195,41 +182,17 @@ pub(super) fn specified(
         |reference| find_referenced(view, reference, None),
         || new_mac(view),
     );
-    let spec = spec.and_then(|spec| with_addresses(view, &spec, Some(vm), skipped as usize));
     let number = match request.vmid {
         0 => None,
         vmid => checks.take("vmid", VmNumber::new(vmid)),
     };
-    let spec = match spec {
-        Ok(spec) => {
-            let chosen = (request.copies == 0).then(|| ha::with_replica(view, &spec, voters));
-            let spec = chosen.flatten().unwrap_or(spec);
-            for (field, problem) in unknown_names(view, &spec, None) {
-                checks.refuse(field, problem);
-            }
-            if let Some(problem) = no_ha(view, voters, &spec) {
-                checks.refuse("ha", problem);
-            }
-            if let Some(problem) = record::refusal(view, &spec) {
-                checks.refuse("copies", problem);
-            }
-            Some(spec)
-        }
-        Err(invalid) => {
-            for problem in invalid.problems() {
-                checks.refuse(problem.field.clone(), problem.problem.clone());
-            }
-            None
-        }
-    };
-    checks.finish(())?;
-    let spec = spec.ok_or_else(|| ApiError::Internal("a spec was rejected without a reason".to_owned()))?;
-    Ok((spec, number))
-}
-
-/// Why `ha = on` cannot be guaranteed.
-pub(super) fn no_ha(view: &ClusterView, voters: usize, spec: &VmSpec) -> Option<String> {
-    ha::refusal(view, spec, voters).map(|obstacle| format!("is on, but the VM cannot fail over: {obstacle}"))
+    Ok(NewVm {
+        spec,
+        number,
+        has_default_replicas: request.copies == 0,
+        skipped_addresses: 0,
+        checks,
+    })
 }
 
 fn of_first(view: &ClusterView, asked: &Asked, first: &Request) -> Result<(VmId, OperationId), ApiError> {
@@ -239,4 +202,12 @@ fn of_first(view: &ClusterView, asked: &Asked, first: &Request) -> Result<(VmId,
         .filter(exists)
         .zip(first.operation)
         .ok_or_else(|| ApiError::RequestOutlived(asked.id()))
+}
+
+/// Gives a new VM the label of the user, unless the request has another value for it, which is refused later.
+pub fn label(scope: &Scope, request: &mut plasmavmc_proto::api::CreateVmRequest) {
+    if let Scope::Only { key, value, .. } = scope {
+        let label = request.labels.entry(key.to_string());
+        label.or_insert_with(|| value.to_string());
+    }
 }

@@ -11,8 +11,7 @@ use plasmavmc_types::{
 use prost::Message;
 use uuid::Uuid;
 
-use super::create::Creation;
-use super::limited::label;
+use super::create::{Creation, label};
 use super::{create, hear_of_bridges, read};
 use crate::caller::Caller;
 use crate::operations::wait_for_done;

@@ -1,25 +1,17 @@
 //! UpdateVm: changes the specification of a VM. A running VM stays as it was started; the next start uses the new one.
 
-use std::collections::BTreeSet;
-
-use plasmavmc_core::addresses::{refuse_change, with_addresses};
-use plasmavmc_core::code::Code;
+use plasmavmc_core::admission::{AdmissionError, refuse_stale};
+use plasmavmc_core::backups;
 use plasmavmc_core::devices::Difference;
-use plasmavmc_core::lifecycle::Rejection;
-use plasmavmc_core::replicas::record;
 use plasmavmc_core::scope::find_referenced;
 use plasmavmc_core::view::{ClusterView, Stored};
-use plasmavmc_core::{backups, migration};
 use plasmavmc_proto::api;
 use plasmavmc_proto::convert::spec::{refuse_large, spec_from_api};
 use plasmavmc_store::{Key, Transaction, failpoint};
-use plasmavmc_types::{Checks, Disk, Role, VmId, VmRecord, VmSpec, Volume};
+use plasmavmc_types::{Checks, Role, VmId, VmRecord, VmSpec};
 
-use super::create::no_ha;
 use super::images::take_images;
-use super::limited::{refuse_escape, refuse_name};
-use super::reach::refuse_reach;
-use super::{hear_of_bridges, new_mac, shown, unknown_names};
+use super::{hear_of_bridges, new_mac, shown};
 use crate::backend::Backend;
 use crate::caller::Caller;
 use crate::error::ApiError;
@@ -30,6 +22,11 @@ macro_rules! fields {
     ($($field:ident),* $(,)?) => {
         /// The fields that a mask may name.
         pub const FIELDS: &[&str] = &[$(stringify!($field)),*];
+
+        /// The spec within a request for a new VM.
+        pub fn spec_of(request: &api::CreateVmRequest) -> api::VmSpec {
+            api::VmSpec { $($field: request.$field.clone()),* }
+        }
 
         /// Copies one field; returns `false` if there is none of that name.
         pub fn take_over(field: &str, from: &api::VmSpec, into: &mut api::VmSpec) -> bool {
@@ -175,168 +172,38 @@ fn next_spec(
     role: Role,
     request: &api::UpdateVmRequest,
 ) -> Result<(Stored<VmRecord>, VmSpec), ApiError> {
-    let voters = *backend.voters.borrow();
-    let told = backend.scope.told(view);
-    let id = backend.find_vm(&told, &request.id)?;
-    let (record, spec) = merged(&told, voters, id, request)?;
-    if let Some(vm) = view.vms.get(&id) {
-        refuse_change(vm, &spec)?;
-        migration::refuse_change(vm, &spec)?;
-    }
-    refuse_other_content(view, id, &spec)?;
-    refuse_reach(role, &spec, Some(record.value.spec()))?;
-    refuse_escape(&backend.scope, &spec, Some(record.value.spec()))?;
-    refuse_name(&backend.scope, view, id, &spec.name)?;
+    let admitter = backend.admitter(role);
+    let visible = backend.scope.told(view);
+    let id = backend.find_vm(&visible, &request.id)?;
+    let record = view.vms.get(&id).and_then(|vm| vm.record.clone());
+    let record = record.ok_or_else(|| ApiError::VmNotFound(request.id.clone()))?;
+    refuse_stale(&record.value, request.generation)?;
+    let spec = parse_update(&visible, record.value.spec(), request)?;
+    let spec = admitter.update(view, &visible, &record.value, &spec)?;
     Ok((record, spec))
 }
 
-/// The current record, and the specification that a request makes of it. The disks may need another content for it, and
-/// the VM may have to be off.
-pub(super) fn merged(
+/// The spec that a request makes of the current one.
+pub(crate) fn parse_update(
     view: &ClusterView,
-    voters: usize,
-    id: VmId,
+    old: &VmSpec,
     request: &api::UpdateVmRequest,
-) -> Result<(Stored<VmRecord>, VmSpec), ApiError> {
-    let known = view.vms.get(&id);
-    let record = known.and_then(|vm| vm.record.clone());
-    let record = record.ok_or_else(|| ApiError::VmNotFound(request.id.clone()))?;
-    refuse_stale(&record.value, request.generation)?;
-    let old = record.value.spec();
+) -> Result<VmSpec, AdmissionError> {
     let mut merged = merge(old, request)?;
     if let Some((field, problem)) = take_images(view, &mut merged).into_iter().next() {
-        return Err(ApiError::Field { field, problem });
+        return Err(AdmissionError::Field { field, problem });
     }
     let spec = spec_from_api(
         merged,
         |reference| find_referenced(view, reference, Some(old)),
         || new_mac(view),
-    )?
-    .ordered_as(old);
-    let spec = with_password(&with_addresses(view, &spec, Some(id), 0)?, old)?;
-    // For `apply` and previews, which store no record.
-    record.value.with_spec(spec.clone())?;
-    let asks_for_ha = old.ha != spec.ha
-        || old.disks != spec.disks
-        || old.nics != spec.nics
-        || old.affinity.hosts != spec.affinity.hosts;
-    let no_ha = asks_for_ha.then(|| no_ha(view, voters, &spec)).flatten();
-    let no_ha = no_ha.map(|problem| ("ha".to_owned(), problem));
-    let problems = unknown_names(view, &spec, Some(old)).into_iter();
-    let no_copies = record::refusal(view, &spec).map(|problem| ("copies".to_owned(), problem));
-    // A VM that needs disks with another content is refused for that, or created again.
-    let not_now = record::refuse_change(view, id, &spec).filter(|_| refuse_other_content(view, id, &spec).is_ok());
-    let not_now = not_now.map(|problem| ("disks".to_owned(), problem));
-    match problems.chain(no_ha).chain(no_copies).chain(not_now).next() {
-        Some((field, problem)) => Err(ApiError::Field { field, problem }),
-        None => Ok((record, spec)),
-    }
+    )?;
+    Ok(spec)
 }
 
-/// Refuses a specification that disks which exist cannot meet as they are.
-pub(super) fn refuse_other_content(view: &ClusterView, id: VmId, spec: &VmSpec) -> Result<(), ApiError> {
-    let Some((vm, record)) = view.vms.get(&id).and_then(|vm| Some((vm, vm.record.as_ref()?))) else {
-        return Ok(());
-    };
-    let made = vm.status.as_ref().map(|status| &status.value.volumes);
-    let none = BTreeSet::new();
-    let (old, made) = (record.value.spec(), made.unwrap_or(&none));
-    refuse_shrunk(old, spec, made)?;
-    refuse_other_format(old, spec, made)?;
-    refuse_other_image(old, spec, made)
-}
-
-/// Clients do not see the hash of the password, so an update that leaves it out keeps it.
-fn with_password(spec: &VmSpec, old: &VmSpec) -> Result<VmSpec, ApiError> {
-    let hash = old.cloud_init.as_ref().and_then(|known| known.password_hash.clone());
-    let kept = spec.edit(|fields| {
-        if let Some(cloud_init) = &mut fields.cloud_init {
-            cloud_init.password_hash = cloud_init.password_hash.take().or(hash);
-        }
-    });
-    Ok(kept?)
-}
-
-/// Shrinking a volume destroys what the guest has at its end. One that was not created yet can have any size, and the
-/// size of other files is not ours to change: the specification only has to state it.
-fn refuse_shrunk(old: &VmSpec, new: &VmSpec, made: &BTreeSet<Volume>) -> Result<(), ApiError> {
-    for (index, disk) in new.disks.iter().enumerate() {
-        // Also while the disk is read-only: it may become writable again.
-        if !made.iter().any(|volume| volume.is_at(&disk.location)) {
-            continue;
-        }
-        let known = old.disks.iter().find(|known| known.location == disk.location);
-        if let Some(known) = known.filter(|known| known.size_mb > disk.size_mb) {
-            return Err(ApiError::Field {
-                field: format!("disks[{index}].size_mb"),
-                problem: format!(
-                    "is {}, but disk {} is already {} MiB: disks cannot shrink",
-                    disk.size_mb, known.name, known.size_mb
-                ),
-            });
-        }
-    }
-    Ok(())
-}
-
-fn refuse_other_format(old: &VmSpec, new: &VmSpec, made: &BTreeSet<Volume>) -> Result<(), ApiError> {
-    let is_changed = |disk: &Disk| {
-        let known = old.disks.iter().find(|known| known.location == disk.location);
-        made.iter().any(|volume| volume.is_at(&disk.location)) && known.is_some_and(|known| known.format != disk.format)
-    };
-    match new.disks.iter().position(is_changed) {
-        None => Ok(()),
-        Some(index) => Err(ApiError::Field {
-            field: format!("disks[{index}].format"),
-            problem: "cannot be changed for an existing volume".to_owned(),
-        }),
-    }
-}
-
-/// A disk that exists has the content of the image that it was made from. With another one, the VM would not start.
-fn refuse_other_image(old: &VmSpec, new: &VmSpec, made: &BTreeSet<Volume>) -> Result<(), ApiError> {
-    for (index, disk) in new.disks.iter().enumerate() {
-        let is_made = disk.own_volume().is_some_and(|volume| made.contains(&volume));
-        let known = old.disks.iter().find(|known| known.location == disk.location);
-        let is_other = |known: &&Disk| known.image != disk.image && known.backing != disk.backing;
-        let Some(known) = known.filter(|known| is_made && is_other(known)) else {
-            continue;
-        };
-        let name = |disk: &Disk| disk.image.as_ref().map_or("none".to_owned(), ToString::to_string);
-        return Err(ApiError::Field {
-            field: format!("disks[{index}].image"),
-            problem: format!(
-                "is {}, but disk {} was already created from {}: add a new disk with a different \
-                 volume instead",
-                name(disk),
-                known.name,
-                name(known)
-            ),
-        });
-    }
-    Ok(())
-}
-
-fn refuse_stale(record: &VmRecord, asked: u64) -> Result<(), ApiError> {
-    if record.is_deleted() {
-        return Err(ApiError::Rejected(Rejection {
-            code: Code::FailedPrecondition,
-            reason: "VM_DELETED",
-            message: format!("VM {} is being deleted, which cannot be undone", record.spec().name),
-            operation: None,
-            details: Vec::new(),
-        }));
-    }
-    let now = record.generation().get();
-    if asked != 0 && asked != now {
-        return Err(ApiError::StaleGeneration { asked, now });
-    }
-    Ok(())
-}
-
-fn merge(current: &VmSpec, request: &api::UpdateVmRequest) -> Result<api::VmSpec, ApiError> {
+fn merge(current: &VmSpec, request: &api::UpdateVmRequest) -> Result<api::VmSpec, AdmissionError> {
     let current = api::VmSpec::from(current);
-    let field = |field: &str, problem: String| ApiError::Field {
+    let field = |field: &str, problem: String| AdmissionError::Field {
         field: field.to_owned(),
         problem,
     };

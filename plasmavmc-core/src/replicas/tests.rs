@@ -1,6 +1,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
-use plasmavmc_types::{BootId, Copies, CopiesEpoch, Copy, CopyState, HostId, Incarnation};
+use plasmavmc_types::{BootId, Copies, CopiesEpoch, Copy, CopyState, HostId};
 
 use super::accept::{NotAccepted, accept};
 use super::owner::{Action, Guest, Join, JoinStep, Qemu, Replica};

@@ -9,6 +9,7 @@ use plasmavmc_api::images::{
     Expected, USUAL_POOL, host_with, is_from_elsewhere, new_name, refuse_file_name, refuse_replacing,
 };
 use plasmavmc_api::operations;
+use plasmavmc_core::lifecycle::Rejection;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_disks::images::{Download, Images, Pull, PullError, Source};
 use plasmavmc_proto::api;
@@ -122,7 +123,7 @@ fn pull_of(backend: &Backend, images: &Images, wanted: Wanted, request: &PullIma
             })?;
             let is_other = |view: &ClusterView| is_from_elsewhere(view, &wanted.image, &offer.url);
             if !request.replace && backend.cache.read(is_other) {
-                return Err(ApiError::NeedsAdmin(format!("replace image {}", wanted.image)));
+                return Err(Rejection::needs_admin(format!("replace image {}", wanted.image)).into());
             }
             Pull {
                 source: Source::Url(Download {

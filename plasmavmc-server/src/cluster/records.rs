@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use chainfire::kv::{Kv, KvError};
-use plasmavmc_api::{ApiError, free_private};
+use plasmavmc_api::ApiError;
+use plasmavmc_core::subnets::free_private;
 use plasmavmc_core::view::{ClusterView, Stored};
 use plasmavmc_store::{ClusterConfig, Key, TheCluster, Transaction, WriteError, commit, row};
 use plasmavmc_types::{BridgeName, HostRecord, Invalid, Lan, Network, NetworkKind, ShortName};

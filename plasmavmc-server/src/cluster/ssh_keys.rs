@@ -1,6 +1,7 @@
 //! The SSH keys that new VMs get if none are given for them.
 
 use plasmavmc_api::{ApiError, Backend};
+use plasmavmc_core::lifecycle::Rejection;
 use plasmavmc_proto::api::SetSshKeysRequest;
 use plasmavmc_store::{ClusterConfig, Key, Transaction};
 use plasmavmc_types::{Checks, CloudInit, Invalid, Role, SshKey};
@@ -10,7 +11,7 @@ use super::records::settings;
 /// Adds and removes keys, which only an admin may do, and returns those that there are now.
 pub async fn set(backend: &Backend, role: Role, asked: &SetSshKeysRequest) -> Result<Vec<SshKey>, ApiError> {
     if role < Role::Admin && *asked != SetSshKeysRequest::default() {
-        return Err(ApiError::NeedsAdmin("change the SSH keys of new VMs".to_owned()));
+        return Err(Rejection::needs_admin("change the SSH keys of new VMs".to_owned()).into());
     }
     let set = backend.change_to(|view| {
         let stored = settings(view)?;

@@ -15,6 +15,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use plasmavmc_api::caller::{Identity, OnlyRead};
 use plasmavmc_api::shares::Stock;
 use plasmavmc_api::{ApiError, BrowserError, MembershipWatch, member_of};
+use plasmavmc_core::lifecycle::Rejection;
 use plasmavmc_proto::convert::code::code_name;
 use plasmavmc_types::Role;
 use tokio::time::Instant;
@@ -205,7 +206,9 @@ pub async fn metrics(
     let who = who(&admitted).to_owned();
     let refused = match admitted {
         // They name the VMs.
-        Ok(Some(caller)) if caller.scope.is_limited() => Some(ApiError::NeedsFullView("read the metrics")),
+        Ok(Some(caller)) if caller.scope.is_limited() => {
+            Some(ApiError::from(Rejection::needs_full_view("read the metrics")))
+        }
         Ok(_) => None,
         Err(error) => Some(error),
     };

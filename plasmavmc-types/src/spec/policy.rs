@@ -80,7 +80,7 @@ impl Affinity {
     }
 
     /// The lists of VMs, with their names.
-    pub(crate) fn vms(&self) -> [(&'static str, &[VmId]); 4] {
+    pub fn vms(&self) -> [(&'static str, &[VmId]); 4] {
         [
             ("affinity.apart_from", &self.apart_from),
             ("affinity.together_with", &self.together_with),

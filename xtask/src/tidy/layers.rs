@@ -55,7 +55,7 @@ const LAYERS: &[Layer] = &[
     Layer {
         name: "plasmavmc-core",
         workspace: &[TYPES],
-        external: Some(&["serde", "serde_json", "thiserror"]),
+        external: Some(&["ipnet", "serde", "serde_json", "thiserror"]),
         never: RUNTIMES_AND_STORES,
     },
     Layer {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use plasmavmc_core::environments::Due;
+use plasmavmc_core::environments::plan::Script;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::apply_environment_response::State;
 use plasmavmc_store::clock::wall_ms;
@@ -13,7 +14,6 @@ use tonic::{Code, Status};
 
 use super::Run;
 use crate::environments::outside::Ran;
-use crate::environments::plan::Script;
 use crate::environments::progress::error_of;
 use crate::error::ApiError;
 
@@ -35,7 +35,7 @@ fn refused(reason: &'static str, message: String) -> Status {
 
 /// The file in the guest that keeps the output of a script.
 fn log_of(script: &Script) -> String {
-    format!("/var/log/plasmavmc/{}.log", script.name)
+    format!("/var/log/plasmavmc/{}.log", script.declared.name)
 }
 
 impl Run {
@@ -44,11 +44,11 @@ impl Run {
         let silent = |status| (status, String::new());
         self.agent_answers(at, script).await.map_err(silent)?;
         let mut failed = (self.refusal(script, "did not run"), String::new());
-        for attempt in 1..=script.tries {
+        for attempt in 1..=script.declared.tries {
             if attempt > 1 {
                 sleep(TRY_AGAIN).await;
             }
-            let text = format!("running, attempt {attempt} of {}", script.tries);
+            let text = format!("running, attempt {attempt} of {}", script.declared.tries);
             self.progress.tell(at, State::Running, text);
             match self.attempt(script, attempt).await {
                 Ok(text) => {
@@ -60,8 +60,8 @@ impl Run {
                     let message = format!(
                         "script {} timed out after {} s and might still be running. Its output is \
                          in {} in the guest; increase `timeout_s` to allow more time",
-                        script.name,
-                        script.timeout_s,
+                        script.declared.name,
+                        script.declared.timeout_s,
                         log_of(script)
                     );
                     let (code, reason) = (status.code(), "PROGRAM_STILL_RUNS");
@@ -77,11 +77,11 @@ impl Run {
     /// is, because the check may only prove what the old one did.
     async fn attempt(&self, script: &Script, attempt: u32) -> Result<&'static str, (Status, String)> {
         let silent = |status| (status, String::new());
-        let has_check = !script.check.is_empty();
+        let has_check = !script.declared.check.is_empty();
         let asks_first = has_check && script.due == Due::First;
         if asks_first
             && self
-                .run(script, &script.check, None)
+                .run(script, &script.declared.check, None)
                 .await
                 .map_err(silent)?
                 .has_succeeded
@@ -89,7 +89,10 @@ impl Run {
             return Ok(if attempt == 1 { "not needed: check passed" } else { "" });
         }
         let log = log_of(script);
-        let ran = self.run(script, &script.run, Some(log.clone())).await.map_err(silent)?;
+        let ran = self
+            .run(script, &script.declared.run, Some(log.clone()))
+            .await
+            .map_err(silent)?;
         if !ran.has_succeeded {
             let what = format!("failed; its output is in {log} in the guest");
             return Err((self.refusal(script, &what), ran.output));
@@ -97,7 +100,7 @@ impl Run {
         if !has_check {
             return Ok("");
         }
-        let check = self.run(script, &script.check, None).await.map_err(silent)?;
+        let check = self.run(script, &script.declared.check, None).await.map_err(silent)?;
         match check.has_succeeded {
             true => Ok(""),
             false => {
@@ -110,12 +113,17 @@ impl Run {
     async fn run(&self, script: &Script, text: &str, log: Option<String>) -> Result<Ran, Status> {
         let _turn = self.script_room.acquire().await;
         let vm = script.vm.to_string();
-        self.outside.run(vm, text.to_owned(), log, script.timeout_s).await
+        self.outside
+            .run(vm, text.to_owned(), log, script.declared.timeout_s)
+            .await
     }
 
     fn refusal(&self, script: &Script, what: &str) -> Status {
         let vm = self.backend.cache.read(|view| view.vm_name(script.vm));
-        refused("SCRIPT_FAILED", format!("script {} of VM {vm} {what}", script.name))
+        refused(
+            "SCRIPT_FAILED",
+            format!("script {} of VM {vm} {what}", script.declared.name),
+        )
     }
 
     /// Waits until the agent runs programs.
@@ -162,11 +170,11 @@ impl Run {
             Ok(known.map(|known| {
                 let mut next = known.value.clone();
                 next.scripts
-                    .retain(|done| (done.vm, &done.name) != (script.vm, &script.name));
+                    .retain(|done| (done.vm, &done.name) != (script.vm, &script.declared.name));
                 next.scripts.insert(DoneScript {
                     vm: script.vm,
-                    name: script.name.clone(),
-                    sha256: script.sha256.clone(),
+                    name: script.declared.name.clone(),
+                    sha256: script.declared.sha256.clone(),
                 });
                 let key = Key::Environment(self.name.clone());
                 Transaction::new().expect(key, known.revision).put(next)

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use chainfire::kv::KvError;
 use plasmavmc_core::environments::failed_start;
+use plasmavmc_core::environments::plan::{GoneVm, Power};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::visible::is_off;
 use plasmavmc_core::{boot, visible};
@@ -17,7 +18,7 @@ use tonic::{Code, Status};
 
 use super::Run;
 use crate::caller::Caller;
-use crate::environments::plan::{ChangedVm, GoneVm, NewVm, Power, Work};
+use crate::environments::plan::{ChangedVm, NewVm, Work};
 use crate::environments::progress::error_of;
 use crate::error::ApiError;
 use crate::requests::Asked;

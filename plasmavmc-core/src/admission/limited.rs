@@ -1,36 +1,27 @@
 //! What a user who is limited to the VMs with one label may not do with them.
 
-use plasmavmc_core::operations::workflow::planned_vms;
-use plasmavmc_core::scope::Scope;
-use plasmavmc_core::view::ClusterView;
 use plasmavmc_types::{Disk, DiskLocation, ImageDigest, VmId, VmName, VmSpec};
 
-use crate::error::ApiError;
-
-/// Gives a new VM the label of the user, unless the request has another value for it, which is refused later.
-pub fn label(scope: &Scope, request: &mut plasmavmc_proto::api::CreateVmRequest) {
-    if let Scope::Only { key, value, .. } = scope {
-        let label = request.labels.entry(key.to_string());
-        label.or_insert_with(|| value.to_string());
-    }
-}
+use crate::admission::AdmissionError;
+use crate::lifecycle::Rejection;
+use crate::operations::workflow::planned_vms;
+use crate::scope::Scope;
+use crate::view::ClusterView;
 
 /// Refuses a VM that the user would not see, and what has no known owner: files in pools, and disks of deleted VMs.
-pub fn refuse_escape(scope: &Scope, wanted: &VmSpec, before: Option<&VmSpec>) -> Result<(), ApiError> {
+pub fn refuse_escape(scope: &Scope, wanted: &VmSpec, before: Option<&VmSpec>) -> Result<(), AdmissionError> {
     let Scope::Only { key, value, .. } = scope else {
         return Ok(());
     };
     if !scope.has(wanted) {
-        return Err(ApiError::Field {
+        return Err(AdmissionError::Field {
             field: format!("labels.{key}"),
             problem: format!("must be {value}: you are limited to VMs with this label"),
         });
     }
     let known = before.map(pool_files).unwrap_or_default();
     if pool_files(wanted).iter().any(|file| !known.contains(file)) {
-        return Err(ApiError::NeedsFullView(
-            "attach a pool file that is not a cluster image",
-        ));
+        return Err(Rejection::needs_full_view("attach a pool file that is not a cluster image").into());
     }
     let had = before.map_or(&[][..], |before| before.disks.as_slice());
     let mut kept = wanted.disks.iter().filter(|disk| disk.kept_from.is_some());
@@ -40,7 +31,7 @@ pub fn refuse_escape(scope: &Scope, wanted: &VmSpec, before: Option<&VmSpec>) ->
     };
     match kept.all(is_had) {
         true => Ok(()),
-        false => Err(ApiError::NeedsFullView("attach the disks of a deleted VM")),
+        false => Err(Rejection::needs_full_view("attach the disks of a deleted VM").into()),
     }
 }
 
@@ -65,13 +56,13 @@ fn pool_files(spec: &VmSpec) -> Vec<&DiskLocation> {
 }
 
 /// Refuses a name that another VM has. Only those who see that VM are told to change or delete it.
-pub fn refuse_name(scope: &Scope, view: &ClusterView, vm: VmId, name: &VmName) -> Result<(), ApiError> {
+pub fn refuse_name(scope: &Scope, view: &ClusterView, vm: VmId, name: &VmName) -> Result<(), AdmissionError> {
     match view.names.get(name).filter(|owner| owner.value != vm) {
         None if planned_vms(view).any(|(other, planned, _)| other != vm && planned == name.as_str()) => {
-            Err(ApiError::NameHidden(name.to_string()))
+            Err(Rejection::name_hidden(name.to_string()).into())
         }
         None => Ok(()),
-        Some(owner) if scope.sees(view, owner.value) => Err(ApiError::NameTaken(name.to_string())),
-        Some(_) => Err(ApiError::NameHidden(name.to_string())),
+        Some(owner) if scope.sees(view, owner.value) => Err(Rejection::name_taken(name.to_string()).into()),
+        Some(_) => Err(Rejection::name_hidden(name.to_string()).into()),
     }
 }

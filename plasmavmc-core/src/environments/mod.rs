@@ -1,6 +1,8 @@
 //! What applying an environment has to do: in which order its VMs are created, what it gives up, which scripts are due,
 //! and which VMs have to be started again.
 
+pub mod plan;
+
 use std::collections::BTreeSet;
 
 use plasmavmc_types::{

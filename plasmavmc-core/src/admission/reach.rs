@@ -5,16 +5,17 @@ use std::collections::BTreeSet;
 
 use plasmavmc_types::{DiskLocation, NicNetwork, Role, VmSpec};
 
-use crate::error::ApiError;
+use crate::admission::AdmissionError;
+use crate::lifecycle::Rejection;
 
 /// Refuses what the VM did not have before.
-pub fn refuse_reach(role: Role, wanted: &VmSpec, before: Option<&VmSpec>) -> Result<(), ApiError> {
+pub fn refuse_reach(role: Role, wanted: &VmSpec, before: Option<&VmSpec>) -> Result<(), AdmissionError> {
     if role >= Role::Admin {
         return Ok(());
     }
     let known = before.map(reached).unwrap_or_default();
     if let Some(what) = reached(wanted).difference(&known).next() {
-        return Err(ApiError::NeedsAdmin(format!("give a VM access to {what} on a host")));
+        return Err(Rejection::needs_admin(format!("give a VM access to {what} on a host")).into());
     }
     // It could be that of the router, or of any other machine in the network.
     let had = |mac| before.is_some_and(|before| before.nics.iter().any(|nic| nic.mac == mac));
@@ -24,7 +25,7 @@ pub fn refuse_reach(role: Role, wanted: &VmSpec, before: Option<&VmSpec>) -> Res
         .find(|nic| !nic.mac.is_in_qemu_range() && !had(nic.mac))
     {
         None => Ok(()),
-        Some(nic) => Err(ApiError::NeedsAdmin(format!("set the MAC address {}", nic.mac))),
+        Some(nic) => Err(Rejection::needs_admin(format!("set the MAC address {}", nic.mac)).into()),
     }
 }
 

@@ -1,0 +1,271 @@
+//! Converts a request into the declaration that core plans.
+
+use plasmavmc_core::admission::{AdmissionError, NewVm};
+use plasmavmc_core::environments::plan::{
+    Declaration, DeclaredImage, DeclaredNetwork, DeclaredScript, DeclaredVm, Reference, Relation, Requests, Update,
+};
+use plasmavmc_core::scope::Scope;
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_proto::api::{self, CreateVmRequest, PlanEnvironmentRequest, PullImageRequest};
+use plasmavmc_types::{Checks, ImageName, Invalid, Network, Nic, PowerWanted, ShortName, VmId, VmName, VmRef, VmSpec};
+use sha2::{Digest, Sha256};
+use uuid::Uuid;
+
+use crate::error::ApiError;
+use crate::images::Expected;
+use crate::networks;
+use crate::vms::create::{label, parse_new, spec_in};
+use crate::vms::update::parse_update;
+
+const USUAL_TRIES: u32 = 3;
+const MOST_TRIES: u32 = 100;
+const USUAL_S: u32 = 600;
+const LONGEST_S: u32 = 24 * 3600;
+
+/// The declared objects, as requests of the API.
+pub struct ApiRequests {
+    pub images: Vec<PullImageRequest>,
+    networks: Vec<api::Network>,
+    pub vms: Vec<CreateVmRequest>,
+}
+
+impl ApiRequests {
+    pub fn create_request(&self, index: usize, replaces: Option<&Update>) -> CreateVmRequest {
+        let request = self.vms[index].clone();
+        match replaces {
+            Some(old) => as_before(request, old),
+            None => request,
+        }
+    }
+
+    pub fn update_spec(&self, index: usize, old: &VmSpec) -> Result<api::VmSpec, Invalid> {
+        let mut spec = spec_in(&self.vms[index])?;
+        if let (Some(new), Some(old)) = (&mut spec.cloud_init, &old.cloud_init)
+            && new.ssh_keys.is_empty()
+        {
+            // They came from the cluster.
+            new.ssh_keys = old.ssh_keys.iter().map(ToString::to_string).collect();
+        }
+        Ok(spec)
+    }
+}
+
+impl Requests for ApiRequests {
+    fn new_vm_id(&self) -> VmId {
+        VmId::from_uuid(Uuid::new_v4())
+    }
+
+    fn network(&self, draft: &ClusterView, index: usize) -> Result<Network, Invalid> {
+        networks::read(draft, self.networks[index].clone())
+    }
+
+    fn new_vm(&self, draft: &ClusterView, index: usize, replaces: Option<&Update>) -> Result<NewVm, Invalid> {
+        parse_new(draft, &self.create_request(index, replaces))
+    }
+
+    fn updated_vm(&self, draft: &ClusterView, index: usize, old: &VmSpec) -> Result<VmSpec, AdmissionError> {
+        let request = api::UpdateVmRequest {
+            spec: Some(self.update_spec(index, old)?),
+            ..Default::default()
+        };
+        parse_update(draft, old, &request)
+    }
+}
+
+/// `expected` has an entry for each image. Mistakes in fields are returned in the checks.
+pub fn parse(
+    scope: &Scope,
+    view: &ClusterView,
+    name: ShortName,
+    request: PlanEnvironmentRequest,
+    expected: Vec<Result<Expected, ApiError>>,
+) -> Result<(ApiRequests, Declaration, Checks), ApiError> {
+    let api::DeclaredEnvironment {
+        images, networks, vms, ..
+    } = request.environment.unwrap_or_default();
+    let visible = scope.told(view);
+    let mut checks = Checks::of("environment");
+    let (mut vms, scripts): (Vec<_>, Vec<_>) = vms
+        .into_iter()
+        .map(|it| (it.vm.unwrap_or_default(), it.scripts))
+        .unzip();
+    let names: Vec<String> = vms.iter().map(|vm| vm.name.clone()).collect();
+    checks.require_unique(images.iter().map(|it| &it.name), |at| format!("images[{at}].name"));
+    checks.require_unique(networks.iter().map(|it| &it.name), |at| format!("networks[{at}].name"));
+    checks.require_unique(&names, |at| format!("vms[{at}].name"));
+    let network = |network: &api::Network| DeclaredNetwork {
+        name: network.name.clone(),
+        has_subnet: !network.subnet.is_empty(),
+    };
+    let mut declaration = Declaration {
+        name,
+        images: parse_images(&visible, &images, expected, &mut checks)?,
+        networks: networks.iter().map(network).collect(),
+        vms: Vec::new(),
+        prune: request.prune,
+        delete_disks: request.delete_disks,
+        restart: request.restart,
+    };
+    for (index, (vm, scripts)) in vms.iter_mut().zip(scripts).enumerate() {
+        vm.wait = false;
+        vm.request_id.clear();
+        label(scope, vm);
+        let Some(name) = checks.take(&format!("vms[{index}].name"), VmName::new(vm.name.as_str())) else {
+            continue;
+        };
+        let references = name_references(&visible, vm, &names);
+        let isos = vm.cdroms.iter().map(|drive| &drive.iso);
+        let nics = vm.nics.iter().filter_map(|nic| match &nic.network {
+            Some(api::nic::Network::Named(network)) => Some((network, &nic.address)),
+            _ => None,
+        });
+        declaration.vms.push(DeclaredVm {
+            index,
+            name,
+            references,
+            images: vm.disks.iter().map(|disk| &disk.image).chain(isos).cloned().collect(),
+            networks: nics.clone().map(|(network, _)| network.clone()).collect(),
+            addresses: nics
+                .filter_map(|(network, ip)| format!("{network}/{ip}").parse().ok())
+                .collect(),
+            exposed_ports: vm.exposed_ports.iter().map(|exposed| exposed.port).collect(),
+            scripts: parse_scripts(index, vm, scripts, &mut checks),
+            may_rebuild: request.rebuild.contains(&vm.name),
+        });
+    }
+    Ok((ApiRequests { images, networks, vms }, declaration, checks))
+}
+
+fn parse_images(
+    view: &ClusterView,
+    requests: &[PullImageRequest],
+    expected: Vec<Result<Expected, ApiError>>,
+    checks: &mut Checks,
+) -> Result<Vec<DeclaredImage>, ApiError> {
+    let mut images = Vec::new();
+    for ((index, request), expected) in requests.iter().cloned().enumerate().zip(expected) {
+        let object = format!("images[{index}]");
+        let Some(name) = checks.take(&format!("{object}.name"), ImageName::new(request.name)) else {
+            continue;
+        };
+        let mut image = DeclaredImage {
+            index,
+            name,
+            url: request.url,
+            sha256: request.sha256,
+            user: request.user,
+            placeholder: None,
+        };
+        match expected {
+            Ok(expected) => image.placeholder = Some(expected.placeholder(image.name.clone(), image.url.clone())),
+            Err(_) if image.pull_reason(view).is_none() => {}
+            Err(ApiError::Invalid(invalid)) => AdmissionError::Invalid(invalid).collect(checks, &object)?,
+            Err(ApiError::Field { field, problem }) => checks.refuse(format!("{object}.{field}"), problem),
+            Err(error) => return Err(error),
+        }
+        images.push(image);
+    }
+    Ok(images)
+}
+
+/// All fields in which a VM refers to others.
+pub fn references<'a>(
+    depends_on: &'a mut [api::Dependency],
+    affinity: &'a mut Option<api::Affinity>,
+) -> impl Iterator<Item = (String, &'a mut String, Relation)> {
+    let needed = depends_on.iter_mut().enumerate().map(|(at, needed)| {
+        let relation = match needed.until() {
+            api::DependencyReached::Running => Relation::StartsAfterRunning,
+            _ => Relation::StartsAfterReady,
+        };
+        (format!("depends_on[{at}].vm"), &mut needed.vm, relation)
+    });
+    let lists = affinity.iter_mut().flat_map(|affinity| {
+        [
+            ("apart_from", &mut affinity.apart_from),
+            ("together_with", &mut affinity.together_with),
+            ("prefer_apart_from", &mut affinity.prefer_apart_from),
+            ("prefer_together_with", &mut affinity.prefer_together_with),
+        ]
+    });
+    needed.chain(lists.flat_map(|(list, vms)| {
+        let vms = vms.iter_mut().enumerate();
+        vms.map(move |(at, vm)| (format!("affinity.{list}[{at}]"), vm, Relation::Affinity))
+    }))
+}
+
+/// Makes a request refer to declared VMs by name, and returns its references.
+fn name_references(view: &ClusterView, request: &mut CreateVmRequest, declared: &[String]) -> Vec<Reference> {
+    let references = references(&mut request.depends_on, &mut request.affinity).map(|(field, text, relation)| {
+        let id = text.parse::<VmRef>().ok().and_then(|vm| view.find(&vm));
+        if let Some(name) = id.map(|id| view.vm_name(id)).filter(|name| declared.contains(name)) {
+            *text = name;
+        }
+        let vm = text.clone();
+        Reference { field, vm, relation }
+    });
+    references.collect()
+}
+
+fn parse_scripts(
+    index: usize,
+    vm: &CreateVmRequest,
+    scripts: Vec<api::GuestScript>,
+    checks: &mut Checks,
+) -> Vec<DeclaredScript> {
+    let field = |at: usize, part: &str| format!("vms[{index}].scripts[{at}].{part}");
+    if vm.agent() == api::AgentPolicy::None && !scripts.is_empty() {
+        checks.refuse(
+            field(0, "run"),
+            "requires the guest agent, but the VM has `agent: none`",
+        );
+    }
+    checks.require_unique(scripts.iter().map(|script| &script.name), |at| field(at, "name"));
+    let or_default = |number, default| if number == 0 { default } else { number };
+    let scripts = scripts.into_iter().enumerate().filter_map(|(at, script)| {
+        let name = checks.take(&field(at, "name"), ShortName::new(script.name))?;
+        checks.require(!script.run.is_empty(), field(at, "run"), || "is required".to_owned());
+        checks.require_range(field(at, "tries"), script.tries, 0..=MOST_TRIES);
+        checks.require_range(field(at, "timeout_s"), script.timeout_s, 0..=LONGEST_S);
+        let hash = Sha256::new().chain_update(&script.run).chain_update([0]);
+        Some(DeclaredScript {
+            name,
+            sha256: format!("{:x}", hash.chain_update(&script.check).finalize()),
+            run: script.run,
+            check: script.check,
+            tries: or_default(script.tries, USUAL_TRIES),
+            timeout_s: or_default(script.timeout_s, USUAL_S),
+        })
+    });
+    scripts.collect()
+}
+
+/// Asks for what the cluster has chosen for a VM that is created again.
+fn as_before(mut request: CreateVmRequest, update: &Update) -> CreateVmRequest {
+    let (record, wanted) = (&update.before.value, &update.spec);
+    for nic in &mut request.nics {
+        let is_same = |known: &&Nic| known.name.as_str() == nic.name;
+        let had = record.spec().nics.iter().find(is_same);
+        let Some((had, next)) = had.zip(wanted.nics.iter().find(is_same)) else {
+            continue;
+        };
+        nic.mac = next.mac.to_string();
+        if let Some(address) = next.address.filter(|_| had.reserved() == next.reserved()) {
+            nic.address = address.to_string();
+        }
+    }
+    request.vmid = record.number().get();
+    request.powered_off = record.power() == PowerWanted::Off;
+    if let (Some(cloud_init), Some(known)) = (&mut request.cloud_init, &wanted.cloud_init) {
+        cloud_init.user = known.user.to_string();
+        cloud_init.ssh_keys = known.ssh_keys.iter().map(ToString::to_string).collect();
+        cloud_init.password_hash = secret_of(wanted);
+    }
+    request
+}
+
+/// The hash of the password, which is not shown.
+pub fn secret_of(spec: &VmSpec) -> String {
+    let hash = spec.cloud_init.as_ref().and_then(|known| known.password_hash.as_ref());
+    hash.map(|hash| hash.reveal().to_owned()).unwrap_or_default()
+}

@@ -1,0 +1,300 @@
+//! Admission control: whether a caller may create a VM with this spec, or change one to it. CreateVm, UpdateVm, imports
+//! and the plan of an environment all use these rules.
+//!
+//! ```text
+//!   reach     what only an admin may give a VM
+//!   limited   the rules for users who see only the VMs with one label
+//!   disks     which changes an existing disk allows
+//! ```
+//! `visible` is the part of the view that the caller may see. Errors must name nothing outside of it.
+
+mod disks;
+mod limited;
+mod reach;
+
+pub(crate) use disks::refuse_other_content;
+pub use limited::refuse_name;
+use plasmavmc_types::{Affinity, Checks, Invalid, Role, VmId, VmNumber, VmRecord, VmSpec};
+
+use crate::addresses::{self, with_addresses};
+use crate::code::Code;
+use crate::lifecycle::Rejection;
+use crate::placement::too_large;
+use crate::replicas::record;
+use crate::scope::Scope;
+use crate::transaction::Transaction;
+use crate::unknown::unknown_places;
+use crate::view::ClusterView;
+use crate::{exposed, ha, migration};
+
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum AdmissionError {
+    #[error(transparent)]
+    Invalid(#[from] Invalid),
+    #[error("{field} {problem}")]
+    Field { field: String, problem: String },
+    #[error(transparent)]
+    Rejected(#[from] Rejection),
+}
+
+impl AdmissionError {
+    /// Adds a mistake in a field to `checks`, so that all are reported together. Returns any other error.
+    pub fn collect(self, checks: &mut Checks, object: &str) -> Result<(), Self> {
+        match self {
+            Self::Invalid(invalid) => drop(checks.take::<()>(object, Err(invalid))),
+            Self::Field { field, problem } => checks.refuse(format!("{object}.{field}"), problem),
+            Self::Rejected(_) => return Err(self),
+        }
+        Ok(())
+    }
+}
+
+impl Rejection {
+    fn plain(code: Code, reason: &'static str, message: String) -> Self {
+        Self {
+            code,
+            reason,
+            message,
+            operation: None,
+            details: Vec::new(),
+        }
+    }
+
+    pub fn needs_admin(action: String) -> Self {
+        Self::plain(
+            Code::PermissionDenied,
+            "NEEDS_ADMIN",
+            format!("only an admin can {action}: ask an admin, or run this as root on a host"),
+        )
+    }
+
+    pub fn needs_full_view(action: &str) -> Self {
+        Self::plain(
+            Code::PermissionDenied,
+            "NEEDS_FULL_VIEW",
+            format!("only users with access to all VMs can {action}: ask an admin"),
+        )
+    }
+
+    fn name_taken(name: String) -> Self {
+        Self::plain(
+            Code::AlreadyExists,
+            "NAME_TAKEN",
+            format!("VM {name} already exists: update it, delete it, or choose another name"),
+        )
+    }
+
+    pub(crate) fn name_hidden(name: String) -> Self {
+        Self::plain(
+            Code::AlreadyExists,
+            "NAME_TAKEN",
+            format!("the name {name} is already in use: choose another one"),
+        )
+    }
+
+    pub fn stale_generation(expected: u64, current: u64) -> Self {
+        let message = format!(
+            "the VM was modified by another request (generation {current}, expected {expected}): reload it and try again"
+        );
+        Self {
+            details: vec![("generation", current.to_string())],
+            ..Self::plain(Code::Aborted, "STALE_GENERATION", message)
+        }
+    }
+}
+
+/// A parsed request for a new VM.
+pub struct NewVm {
+    pub spec: Result<VmSpec, Invalid>,
+    pub number: Option<VmNumber>,
+    /// The cluster chooses the number of replicas.
+    pub has_default_replicas: bool,
+    /// So many free addresses are left to concurrent requests.
+    pub skipped_addresses: usize,
+    /// The mistakes in the other fields of the request.
+    pub checks: Checks,
+}
+
+/// The admission rules for one caller.
+#[derive(Debug, Clone, Copy)]
+pub struct Admitter<'a> {
+    pub scope: &'a Scope,
+    pub role: Role,
+    /// How many members of the store vote.
+    pub voters: usize,
+}
+
+impl Admitter<'_> {
+    /// Returns the complete spec of a new VM, its requested number, and the transaction that charges the quota.
+    pub fn create(
+        &self,
+        view: &ClusterView,
+        visible: &ClusterView,
+        vm: VmId,
+        new: NewVm,
+    ) -> Result<(VmSpec, Option<VmNumber>, Transaction), AdmissionError> {
+        let mut checks = new.checks;
+        let spec = new
+            .spec
+            .and_then(|spec| with_addresses(visible, &spec, Some(vm), new.skipped_addresses));
+        let spec = spec.map(|spec| {
+            let replicated = new
+                .has_default_replicas
+                .then(|| ha::with_replica(visible, &spec, self.voters));
+            replicated.flatten().unwrap_or(spec)
+        });
+        match &spec {
+            Ok(spec) => self
+                .problems(visible, spec, None)
+                .for_each(|(field, problem)| checks.refuse(field, problem)),
+            Err(invalid) => invalid
+                .problems()
+                .iter()
+                .for_each(|it| checks.refuse(&it.field, &it.problem)),
+        }
+        let spec = checks.finish(spec)??;
+        self.authorize(&spec, None)?;
+        let charge = self.scope.charged(view, vm, &spec, Transaction::new())?;
+        if let Some(number) = new.number.filter(|number| view.numbers.contains_key(number)) {
+            let message =
+                format!("vmid {number} is already in use: choose another, or omit it to assign one automatically");
+            return Err(Rejection::plain(Code::AlreadyExists, "VMID_TAKEN", message).into());
+        }
+        Ok((spec, new.number, charge))
+    }
+
+    /// Returns the complete next spec of a VM, if it can be stored now. The caller charges the quota.
+    pub fn update(
+        &self,
+        view: &ClusterView,
+        visible: &ClusterView,
+        current: &VmRecord,
+        requested: &VmSpec,
+    ) -> Result<VmSpec, AdmissionError> {
+        let spec = self.complete_update(visible, current, requested)?;
+        if let Some(vm) = view.vms.get(&current.id()) {
+            addresses::refuse_change(vm, &spec)?;
+            migration::refuse_change(vm, &spec)?;
+        }
+        refuse_other_content(view, current.id(), &spec)?;
+        self.authorize(&spec, Some(current.spec()))?;
+        refuse_name(self.scope, view, current.id(), &spec.name)?;
+        Ok(spec)
+    }
+
+    /// Completes and validates the next spec of a VM. It may still require a stop, or new disks.
+    pub(crate) fn complete_update(
+        &self,
+        visible: &ClusterView,
+        current: &VmRecord,
+        requested: &VmSpec,
+    ) -> Result<VmSpec, AdmissionError> {
+        let (id, old) = (current.id(), current.spec());
+        let spec = with_addresses(visible, &requested.clone().ordered_as(old), Some(id), 0)?;
+        let spec = with_password(&spec, old)?;
+        // For `apply` and previews, which store no record.
+        current.with_spec(spec.clone())?;
+        // A VM that needs new disks is refused for that, or recreated.
+        let not_now =
+            record::refuse_change(visible, id, &spec).filter(|_| refuse_other_content(visible, id, &spec).is_ok());
+        let first = self
+            .problems(visible, &spec, Some(old))
+            .chain(not_now.map(|problem| ("disks".to_owned(), problem)))
+            .next();
+        first.map_or(Ok(spec), |(field, problem)| {
+            Err(AdmissionError::Field { field, problem })
+        })
+    }
+
+    pub(crate) fn authorize(&self, spec: &VmSpec, old: Option<&VmSpec>) -> Result<(), AdmissionError> {
+        reach::refuse_reach(self.role, spec, old)?;
+        limited::refuse_escape(self.scope, spec, old)
+    }
+
+    /// The fields that the cluster cannot satisfy, with the reason.
+    fn problems(
+        &self,
+        view: &ClusterView,
+        spec: &VmSpec,
+        old: Option<&VmSpec>,
+    ) -> impl Iterator<Item = (String, String)> {
+        let affects_ha = old.is_none_or(|old| {
+            old.ha != spec.ha
+                || old.disks != spec.disks
+                || old.nics != spec.nics
+                || old.affinity.hosts != spec.affinity.hosts
+        });
+        let no_ha = affects_ha.then(|| ha::refusal(view, spec, self.voters)).flatten();
+        let no_ha = no_ha.map(|obstacle| {
+            (
+                "ha".to_owned(),
+                format!("is on, but the VM cannot fail over: {obstacle}"),
+            )
+        });
+        let no_replicas = record::refusal(view, spec).map(|problem| ("copies".to_owned(), problem));
+        unknown_names(view, spec, old)
+            .into_iter()
+            .chain(no_ha)
+            .chain(no_replicas)
+    }
+}
+
+/// Fields that name something that does not exist, or ask for a port or a size that the VM cannot have. What was there
+/// before is accepted.
+fn unknown_names(view: &ClusterView, wanted: &VmSpec, before: Option<&VmSpec>) -> Vec<(String, String)> {
+    let mut problems = unknown_hosts(view, wanted, before);
+    problems.extend(unknown_places(view, wanted, before));
+    problems.extend(exposed::refusals(view, wanted, before));
+    problems.extend(too_large(view, wanted, before));
+    problems
+}
+
+/// Hosts that do not exist. A VM that requires one would wait forever, and a VM that prefers one was meant to be on
+/// another.
+fn unknown_hosts(view: &ClusterView, wanted: &VmSpec, before: Option<&VmSpec>) -> Vec<(String, String)> {
+    let none = Affinity::default();
+    let (before, wanted) = (before.map_or(&none, |before| &before.affinity), &wanted.affinity);
+    let lists = [
+        ("hosts", &before.hosts, &wanted.hosts),
+        ("prefer_hosts", &before.prefer_hosts, &wanted.prefer_hosts),
+    ];
+    let mut problems = Vec::new();
+    for (field, known, hosts) in lists {
+        for (index, host) in hosts.iter().enumerate() {
+            if !known.contains(host) && view.host_named(host.as_str()).is_none() {
+                let problem = format!("refers to host {host}, which does not exist");
+                problems.push((format!("affinity.{field}[{index}]"), problem));
+            }
+        }
+    }
+    problems
+}
+
+/// Clients do not see the hash of the password, so an update that leaves it out keeps it.
+fn with_password(spec: &VmSpec, old: &VmSpec) -> Result<VmSpec, AdmissionError> {
+    let hash = old.cloud_init.as_ref().and_then(|known| known.password_hash.clone());
+    let kept = spec.edit(|fields| {
+        if let Some(cloud_init) = &mut fields.cloud_init {
+            cloud_init.password_hash = cloud_init.password_hash.take().or(hash);
+        }
+    });
+    Ok(kept?)
+}
+
+/// Refuses to change a deleted VM, or one that is not at the expected generation. 0 accepts any generation.
+pub fn refuse_stale(record: &VmRecord, asked: u64) -> Result<(), AdmissionError> {
+    if record.is_deleted() {
+        return Err(AdmissionError::Rejected(Rejection {
+            code: Code::FailedPrecondition,
+            reason: "VM_DELETED",
+            message: format!("VM {} is being deleted, which cannot be undone", record.spec().name),
+            operation: None,
+            details: Vec::new(),
+        }));
+    }
+    let now = record.generation().get();
+    if asked != 0 && asked != now {
+        return Err(Rejection::stale_generation(asked, now).into());
+    }
+    Ok(())
+}
