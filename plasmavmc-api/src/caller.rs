@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use plasmavmc_core::scope::Scope;
+use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::stored::Login;
 use plasmavmc_types::{Role, TokenId};
 use tokio::time::Instant;

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
-use plasmavmc_core::exposed::Target as Exposed;
+use plasmavmc_core::networks::exposed::Target as Exposed;
 use plasmavmc_proto::api::{ConnectRequest, ConnectResponse, connect_request};
 use plasmavmc_store::peers::Server;
 use tokio_stream::wrappers::ReceiverStream;

@@ -2,12 +2,12 @@
 
 use std::num::NonZeroU32;
 
-use plasmavmc_core::lifecycle::Rejection;
+use plasmavmc_core::failover::protection::{Fate, after_loss};
 use plasmavmc_core::migration::{balance, drain};
 use plasmavmc_core::operations::plans;
-use plasmavmc_core::protection::{Fate, after_loss};
 use plasmavmc_core::view::{ClusterView, Heard, Stored, revision_of};
-use plasmavmc_core::visible;
+use plasmavmc_core::vms::lifecycle::Rejection;
+use plasmavmc_core::vms::visible;
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::host_service_server::HostService;
 use plasmavmc_proto::api::prepare_host_shutdown_request::Vms;

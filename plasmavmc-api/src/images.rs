@@ -4,10 +4,10 @@ pub mod create;
 
 use std::time::Duration;
 
-use plasmavmc_core::lifecycle::Rejection;
-use plasmavmc_core::scope::Scope;
+use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::volumes::drop_image;
+use plasmavmc_core::vms::lifecycle::Rejection;
+use plasmavmc_core::vms::volumes::drop_image;
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::image_service_server::ImageService;
 use plasmavmc_proto::api::{

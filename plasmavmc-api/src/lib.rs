@@ -24,8 +24,8 @@
 
 #![forbid(unsafe_code)]
 
+pub mod access;
 pub mod alerts;
-pub mod authority;
 pub mod backend;
 pub mod backups;
 pub mod caller;
@@ -34,14 +34,12 @@ pub mod console;
 pub mod environments;
 pub mod error;
 mod events;
-pub mod exposed;
 pub mod guests;
 mod history;
 pub mod hosts;
 pub mod images;
 mod local;
-mod logins;
-mod networks;
+pub mod networks;
 mod numbers;
 pub mod one_line;
 pub mod operations;
@@ -55,7 +53,6 @@ mod snapshots;
 pub mod telemetry;
 pub mod transfer;
 pub mod upgrade;
-mod users;
 pub mod vms;
 pub mod volumes;
 mod workflow_call;
@@ -211,14 +208,14 @@ pub fn member_of(membership: &MembershipWatch) -> Result<Arc<Member>, ApiError> 
 #[derive(Debug, Clone)]
 pub struct Api {
     membership: MembershipWatch,
-    passwords: logins::Passwords,
+    passwords: crate::access::logins::Passwords,
 }
 
 impl Api {
     pub fn new(membership: MembershipWatch) -> Self {
         Self {
             membership,
-            passwords: logins::Passwords::default(),
+            passwords: crate::access::logins::Passwords::default(),
         }
     }
 

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use plasmavmc_core::lifecycle::Rejection;
 use plasmavmc_core::operations::cancel;
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::vms::lifecycle::Rejection;
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::operation_service_server::OperationService;
 use plasmavmc_proto::api::{

@@ -1,7 +1,7 @@
 //! A repeated request gets the same answer as the first. For this, the id of a request is stored with a hash of its
 //! content, in the transaction of the change it made.
 
-use plasmavmc_core::scope::Scope;
+use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Entry, Request, Transaction};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use plasmavmc_core::scope::Scope;
+use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_store::{Change, Entry, Key};
 use plasmavmc_types::VmId;

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use plasmavmc_core::liveness::FENCE;
+use plasmavmc_core::failover::liveness::FENCE;
 use plasmavmc_core::migration::cpu::common_model;
 use plasmavmc_core::replicas::{Known, told};
 use plasmavmc_core::view::{ClusterView, Heard, HostView, Stored, VmView};
-use plasmavmc_core::visible;
-use plasmavmc_core::visible::HostState;
+use plasmavmc_core::vms::visible;
+use plasmavmc_core::vms::visible::HostState;
 use plasmavmc_proto::api;
 use plasmavmc_store::clock::time_text;
 use plasmavmc_types::{

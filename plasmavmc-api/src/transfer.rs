@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
+use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::admission::Admitter;
+use plasmavmc_core::backups::restored;
 use plasmavmc_core::code::Code;
-use plasmavmc_core::restored;
-use plasmavmc_core::scope::Scope;
 use plasmavmc_core::snapshots::AtHome;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::transfer_service_server::TransferService;

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
-use plasmavmc_core::scope::Scope;
+use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::volumes::{Owner, owner_of};
+use plasmavmc_core::vms::volumes::{Owner, owner_of};
 use plasmavmc_proto::api::volume_service_server::VolumeService;
 use plasmavmc_proto::api::{
     DeleteVolumeRequest, DeleteVolumeResponse, ListVolumesRequest, ListVolumesResponse, PoolVolume,

@@ -2,17 +2,16 @@
 //!
 //! A lock is a file in `locks/`, encrypted like all others. Its owner replaces it every five minutes, and after thirty it is stale.
 
-use std::fs;
-use std::io;
 use std::path::PathBuf;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
+use std::{fs, io};
 
 use aes256ctr_poly1305aes::aead::{Aead, Nonce};
 use aes256ctr_poly1305aes::{Aes256CtrPoly1305Aes as Cipher, Key};
 use http::Method;
 use jiff::{SignedDuration, Timestamp};
-use plasmavmc_storage::backup::BackupError;
+use plasmavmc_storage::backups::BackupError;
 use rustic_core::Id;
 use rustic_core::repofile::MasterKey;
 use serde::{Deserialize, Serialize};

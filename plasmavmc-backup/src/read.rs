@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use plasmavmc_storage::backup::{Backup, BackupError, Frame};
+use plasmavmc_storage::backups::{Backup, BackupError, Frame};
 use rustic_core::repofile::{Node, SnapshotFile};
 use rustic_core::{IndexedFullStatus, Open, OpenStatus, Repository};
 

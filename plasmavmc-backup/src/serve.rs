@@ -8,7 +8,7 @@ use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
 use jiff::Zoned;
-use plasmavmc_storage::backup::{Backup, BackupError, Frame, Request};
+use plasmavmc_storage::backups::{Backup, BackupError, Frame, Request};
 use plasmavmc_types::{Keep, Repository};
 use rustic_core::repofile::{Chunker, SnapshotFile};
 use rustic_core::{
@@ -19,9 +19,9 @@ use rustic_core::{
 use crate::backend::Backend;
 use crate::error::from_rustic;
 use crate::lock::Locks;
-use crate::read::{self, Opened, backup_of, find};
+use crate::read::{Opened, backup_of, find};
 use crate::watch::Watch;
-use crate::write;
+use crate::{read, write};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use plasmavmc_storage::backup::BackupError;
+use plasmavmc_storage::backups::BackupError;
 use rustic_core::RusticResult;
 
 use crate::error::{PATIENCE, text_of};

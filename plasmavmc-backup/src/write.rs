@@ -4,14 +4,15 @@
 //! known to have every file.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Cursor};
+use std::io;
+use std::io::Cursor;
 use std::path::PathBuf;
 use std::sync::mpsc::{IntoIter, Receiver, SyncSender, sync_channel};
 
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
-use plasmavmc_storage::backup::{Backup, BackupError, Frame, NewBackup};
+use plasmavmc_storage::backups::{Backup, BackupError, Frame, NewBackup};
 use rustic_core::repofile::{Metadata, Node, NodeType, PackId, SnapshotFile};
 use rustic_core::{BackupOptions, DataId, ReadSource, ReadSourceEntry, RusticResult};
 

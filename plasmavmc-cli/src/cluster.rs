@@ -12,15 +12,15 @@ use plasmavmc_proto::api::{
 use plasmavmc_types::{Address, Timings};
 use tokio::time::{sleep, timeout};
 
+use crate::access::login::invitation_of;
 use crate::args::{ClusterCommand, RemoveArgs, SshKeysArgs, TimingsArgs, TokenArgs};
 use crate::client::may_go_on;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::login::invitation_of;
 use crate::private_file::PrivateFile;
-use crate::show::{self, clock_time, members_table, status_text, timings_table};
-use crate::vm::{comment_of, confirm, keys_of};
-use crate::{migrations, upgrade};
+use crate::show::{clock_time, members_table, status_text, timings_table};
+use crate::vms::{comment_of, confirm, keys_of};
+use crate::{migration, show, upgrade};
 
 /// How long a server may take for the next part of a backup.
 const BACKUP_GOES_ON_WITHIN: Duration = Duration::from_secs(60);
@@ -45,7 +45,7 @@ pub async fn run(context: &Context, command: ClusterCommand) -> Result<(), Failu
                 .screen
                 .list(&members, || members_table(&members, context.screen.colours))
         }
-        ClusterCommand::Balance { apply, per_hour } => migrations::balance(context, apply, per_hour).await,
+        ClusterCommand::Balance { apply, per_hour } => migration::balance(context, apply, per_hour).await,
         ClusterCommand::Upgrade(args) => upgrade::run(context, args).await,
         ClusterCommand::Remove(args) => remove(context, args).await,
         ClusterCommand::RotateCa { yes } => {

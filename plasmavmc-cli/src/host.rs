@@ -12,10 +12,11 @@ use tokio::time::{sleep, timeout};
 use crate::args::{HostCommand, LeavingVms, PoolCommand};
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::migrations::{self, LOOK_EVERY};
+use crate::migration;
+use crate::migration::LOOK_EVERY;
 use crate::progress::{StepLine, interruptible};
 use crate::show::{fates_table, host_text, hosts_table, pools_table};
-use crate::vm::snapshot;
+use crate::vms::snapshots;
 
 /// Extra time until killed VMs are gone and the cluster knows it.
 const GRACE: Duration = Duration::from_secs(30);
@@ -115,7 +116,7 @@ pub async fn drain(context: &Context, request: DrainHostRequest) -> Result<Host,
     let name = host.name.clone();
     let follows = timeout(
         context.timeout.unwrap_or(Duration::MAX),
-        migrations::follow(context, host),
+        migration::follow(context, host),
     );
     let Ok(host) = follows.await else {
         let vms = vms_on(context, &name).await?.into_iter().map(|vm| vm.name).collect();
@@ -221,7 +222,7 @@ async fn until_all_have_left(context: &Context, host: Host, within: Duration) ->
     loop {
         let follows = timeout(
             within.saturating_sub(begun.elapsed()),
-            migrations::follow(context, host.clone()),
+            migration::follow(context, host.clone()),
         );
         // What follows says how it ends.
         let _ = follows.await;
@@ -258,7 +259,7 @@ async fn note_snapshots(context: &Context, host: &str) -> Result<(), Failure> {
             .is_some_and(|it| it.in_sync.iter().any(|other| other == host))
     };
     for vm in vms_on(context, "").await?.into_iter().filter(has_copy) {
-        for snapshot in snapshot::all(context, &vm.name).await? {
+        for snapshot in snapshots::all(context, &vm.name).await? {
             if snapshot.hosts == [host] {
                 context.screen.note(&format!(
                     "{host} still has the only copy of snapshot {} of VM {}",

@@ -12,36 +12,36 @@
 
 #![forbid(unsafe_code)]
 
+pub mod access;
 mod alert;
 mod app;
 mod args;
-mod backup;
+mod backups;
 mod bundle;
 mod client;
 mod cluster;
 mod context;
 mod convert;
 mod doctor;
-mod environment;
+mod environments;
 mod events;
 mod failure;
 #[cfg(test)]
 mod fake;
 mod fields;
 mod first_steps;
-mod guest;
+mod guests;
 mod home;
 mod host;
-mod image;
+mod images;
 mod import;
 mod kv;
-mod login;
 mod logins;
 mod loopback;
 mod manual;
-mod migrations;
-mod network;
-mod ops;
+mod migration;
+mod networks;
+mod operations;
 mod parse;
 mod password;
 mod patch;
@@ -51,8 +51,7 @@ mod resume;
 mod run;
 mod show;
 mod upgrade;
-mod user;
-mod vm;
+mod vms;
 mod volume;
 
 pub use run::main;

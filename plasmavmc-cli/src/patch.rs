@@ -11,7 +11,7 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::progress;
 use crate::show::{Cell, Table, Tone};
-use crate::vm::all_vms;
+use crate::vms::all_vms;
 
 pub async fn run(context: &Context, args: PatchArgs) -> Result<(), Failure> {
     let own = all_vms(context, ListVmsRequest::default())

@@ -6,13 +6,14 @@ use std::process::ExitCode;
 use clap::error::{ContextKind, ContextValue};
 use clap::{ColorChoice, CommandFactory, FromArgMatches};
 
+use crate::access::{login, user};
 use crate::args::{Cli, Command};
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::show::Screen;
 use crate::{
-    app, bundle, cluster, convert, doctor, environment, events, first_steps, guest, host, image, kv, login, manual,
-    network, ops, patch, user, vm, volume,
+    app, bundle, cluster, convert, doctor, environments, events, first_steps, guests, host, images, kv, manual,
+    networks, operations, patch, vms, volume,
 };
 
 /// Commands of the server's own program, which people also look for here.
@@ -77,7 +78,7 @@ async fn carry_out(cli: Cli, screen: Screen) -> Result<(), Failure> {
         None => return first_steps::print(),
         Some(Command::Completions { shell }) => return manual::completions(shell),
         Some(Command::Man { dir }) => return manual::pages(&dir, screen),
-        Some(Command::Schema) => return environment::print_schema(),
+        Some(Command::Schema) => return environments::print_schema(),
         Some(Command::Convert(args)) => return convert::run(&args, screen),
         Some(command) => command,
     };
@@ -86,21 +87,21 @@ async fn carry_out(cli: Cli, screen: Screen) -> Result<(), Failure> {
         false => Context::new(&cli.global, screen)?,
     };
     match command {
-        Command::Vm(command) => vm::run(&context, command).await,
-        Command::Guest(command) => guest::run(&context, command).await,
+        Command::Vm(command) => vms::run(&context, command).await,
+        Command::Guest(command) => guests::run(&context, command).await,
         Command::Host(command) => host::run(&context, command).await,
-        Command::Image(command) => image::run(&context, command).await,
+        Command::Image(command) => images::run(&context, command).await,
         Command::Volume(command) => volume::run(&context, command).await,
-        Command::Backup(command) => crate::backup::run(&context, command).await,
+        Command::Backup(command) => crate::backups::run(&context, command).await,
         Command::Import(command) => crate::import::run(&context, command).await,
         Command::Pool(command) => host::run_pools(&context, command).await,
-        Command::Network(command) => network::run(&context, command).await,
+        Command::Network(command) => networks::run(&context, command).await,
         Command::Cluster(command) => cluster::run(&context, command).await,
         Command::User(command) => user::run(&context, command).await,
-        Command::Diff(args) => environment::diff(&context, args).await,
-        Command::Apply(args) => environment::apply(&context, args).await,
-        Command::Export { objects } => environment::export(&context, &objects).await,
-        Command::Environment(command) => environment::run(&context, command).await,
+        Command::Diff(args) => environments::diff(&context, args).await,
+        Command::Apply(args) => environments::apply(&context, args).await,
+        Command::Export { objects } => environments::export(&context, &objects).await,
+        Command::Environment(command) => environments::run(&context, command).await,
         Command::Patch(args) => patch::run(&context, args).await,
         Command::App(command) => app::run(&context, command).await,
         Command::Login {
@@ -111,7 +112,7 @@ async fn carry_out(cli: Cli, screen: Screen) -> Result<(), Failure> {
         Command::Alert(command) => crate::alert::run(&context, command).await,
         Command::Logout => login::logout(&context),
         Command::Whoami => login::whoami(&context).await,
-        Command::Op(command) => ops::run(&context, command).await,
+        Command::Op(command) => operations::run(&context, command).await,
         Command::Events(args) => events::run(&context, args).await,
         Command::Whatif { lose } => host::predict_loss(&context, lose).await,
         Command::Kv(command) => kv::run(&context, command).await,

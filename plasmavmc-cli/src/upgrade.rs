@@ -16,7 +16,7 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::progress;
 use crate::progress::StepLine;
-use crate::vm::{confirm, is_asked};
+use crate::vms::{confirm, is_asked};
 
 const PIECE_BYTES: usize = 256 * 1024;
 

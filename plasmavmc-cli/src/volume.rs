@@ -8,7 +8,7 @@ use crate::args::VolumeCommand;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::show::volumes_table;
-use crate::vm::confirm;
+use crate::vms::confirm;
 
 pub async fn run(context: &Context, command: VolumeCommand) -> Result<(), Failure> {
     match command {

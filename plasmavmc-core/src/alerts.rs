@@ -10,7 +10,8 @@ use plasmavmc_types::{HostId, VmId, VmState};
 use crate::problem::{BySubject, LONG_MS, Problem, SHORT_MS};
 use crate::replicas::Known;
 use crate::view::{ClusterView, Heard};
-use crate::visible::{self, HostState};
+use crate::vms::visible;
+use crate::vms::visible::HostState;
 
 /// A pool is low with less than this part free, until it has somewhat more again.
 const LOW_PERCENT: [u64; 2] = [15, 18];

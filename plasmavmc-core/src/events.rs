@@ -9,10 +9,10 @@ use plasmavmc_types::{
 };
 
 use crate::audit::{AuditRecord, CallOutcome};
-use crate::conditions::waits_for_room;
 use crate::replicas::COPIES;
 use crate::stored::Changed;
 use crate::view::ClusterView;
+use crate::vms::conditions::waits_for_room;
 
 /// Something that happened.
 #[derive(Debug, Clone, PartialEq, Eq)]

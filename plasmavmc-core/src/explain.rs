@@ -2,9 +2,9 @@
 
 use plasmavmc_types::{OperationKind, PowerWanted, VmId, VmState};
 
-use crate::protection::why_not;
+use crate::failover::protection::why_not;
 use crate::view::{ClusterView, Heard};
-use crate::{boot, visible};
+use crate::vms::{boot, visible};
 
 /// Why the VM is in its current state, and what it waits for.
 pub fn summary(view: &ClusterView, heard: &Heard, vm: VmId, voters: usize, now_ms: u64) -> String {

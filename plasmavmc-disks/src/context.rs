@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use plasmavmc_kvm::argv::Placed;
-use plasmavmc_kvm::image::{ImageError, QemuImg};
+use plasmavmc_kvm::images::{ImageError, QemuImg};
 use plasmavmc_kvm::machine::{Host, Machine};
 use plasmavmc_kvm::refused::Refused;
 use plasmavmc_store::Cache;

@@ -20,11 +20,11 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
 use crate::argv::{Layer, disk_node, layer_node, layer_nodes, layer_prefix, merged_into};
-use crate::copies::graph::Graph;
-use crate::image::layers::{self as files, LAYER, MAX_LAYERS, OVERLAY};
-use crate::image::{ImageError, QemuImg};
+use crate::images::layers::{LAYER, MAX_LAYERS, OVERLAY};
+use crate::images::{ImageError, QemuImg, layers as files};
 use crate::qmp::{Qmp, QmpError};
 use crate::refused::Refused;
+use crate::replicas::graph::Graph;
 
 /// Every command here may have to wait for a disk.
 const COMMAND: Duration = Duration::from_secs(30);
@@ -180,7 +180,7 @@ pub async fn seal_closed(qemu_img: &QemuImg, disk: &ShortName, volume: &Path, ta
     if on_disk(move || files::read(&path)).await?.len() >= MAX_LAYERS {
         return Err(LayerError::TooLong(disk.clone()));
     }
-    let unused = crate::image::check_unused(volume).await;
+    let unused = crate::images::check_unused(volume).await;
     unused.map_err(|reason| Refused::new(format!("disk {disk}"), reason))?;
     create_overlay(qemu_img, volume, tag).await?;
     Ok(put_on_top(volume, tag).await?)
@@ -188,7 +188,7 @@ pub async fn seal_closed(qemu_img: &QemuImg, disk: &ShortName, volume: &Path, ta
 
 async fn create_overlay(qemu_img: &QemuImg, volume: &Path, tag: &str) -> Result<Layer, LayerError> {
     let (path, written) = (files::beside(volume, OVERLAY, tag), volume.to_owned());
-    let size_bytes = on_disk(move || crate::image::size_for_people(&written)).await?;
+    let size_bytes = on_disk(move || crate::images::size_for_people(&written)).await?;
     let sealed = files::beside(volume, LAYER, tag);
     qemu_img.create_overlay(&path, &sealed, size_bytes).await?;
     let inode = tokio::fs::metadata(&path).await?.ino();

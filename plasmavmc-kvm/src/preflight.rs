@@ -8,7 +8,7 @@ use std::path::Path;
 use plasmavmc_types::{Firmware, NicNetwork, VmSpec};
 
 use crate::argv::{HostFacts, Medium, Placed, PlacedImage};
-use crate::image::{QemuImg, check_readable};
+use crate::images::{QemuImg, check_readable};
 use crate::qemu::Qemu;
 use crate::refused::{Reason, Refused};
 

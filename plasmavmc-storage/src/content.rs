@@ -7,12 +7,13 @@ use std::io;
 use std::path::PathBuf;
 
 use plasmavmc_kvm::argv::{Layer, Placed};
-use plasmavmc_kvm::image::{QemuImg, VerifiedDisk};
+use plasmavmc_kvm::images::{QemuImg, VerifiedDisk};
 use plasmavmc_types::{Disk, DiskAio, DiskCache, DiskDiscard};
 use tokio::process::Command;
 
-use crate::map::{self, Extent};
-use crate::replica::{self, ReplicaError, Served, StorageDaemon};
+use crate::map::Extent;
+use crate::replicas::{ReplicaError, Served, StorageDaemon};
+use crate::{map, replicas};
 
 /// Disks are read in blocks of this size, which begin at its multiples.
 pub const BLOCK_BYTES: u64 = 4 << 20;
@@ -112,7 +113,7 @@ impl Programs {
 
     /// Creates the file of a disk, which has only zeros once it is finished, apart from what is written.
     pub async fn create(&self, disk: &Disk, placed: &Placed) -> Result<Writer, ReplicaError> {
-        replica::create(&self.qemu_img, disk, placed).await?;
+        replicas::create(&self.qemu_img, disk, placed).await?;
         let disk = Disk {
             // With the guest's own mode, a flush may do nothing, or every write may wait for one.
             cache: if disk.cache.is_direct() {

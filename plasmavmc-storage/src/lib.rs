@@ -11,7 +11,7 @@
 
 #![forbid(unsafe_code)]
 
-pub mod backup;
+pub mod backups;
 pub mod catalogue;
 mod confined;
 pub mod content;
@@ -19,4 +19,4 @@ pub mod fetch;
 pub mod import;
 mod map;
 mod nbd;
-pub mod replica;
+pub mod replicas;

@@ -8,35 +8,35 @@
 
 #![forbid(unsafe_code)]
 
+mod access;
 mod address;
-mod backup;
-mod copies;
-mod environment;
-mod guest;
+mod backups;
+mod environments;
+mod guests;
 mod host;
 mod ids;
-mod image;
+mod images;
 mod invalid;
 mod migration;
 mod name;
-mod network;
-mod operation;
-mod points;
+mod networks;
+mod operations;
 mod reference;
-mod role;
+mod replicas;
+mod snapshots;
 mod spec;
 mod state;
 mod status;
 mod text;
 mod timings;
 mod vlan;
-mod vm;
+mod vms;
 
+pub use access::Role;
 pub use address::{Address, local_socket_name};
-pub use backup::{Backup, BackupPlan, BackupTarget, Keep, Repository, Saved};
-pub use copies::{Copies, CopiesMove, Copy, CopyState, PoolStamps};
-pub use environment::{DoneScript, Environment, EnvironmentObject};
-pub use guest::GuestFacts;
+pub use backups::{Backup, BackupPlan, BackupTarget, Keep, Repository, Saved};
+pub use environments::{DoneScript, Environment, EnvironmentObject};
+pub use guests::GuestFacts;
 pub use host::{
     Capacity, Departure, Heartbeat, HeartbeatFields, HeartbeatSequence, HostFacts, HostMode, HostRecord, Leaving,
     PoolPlace, Processor, Session, SessionState, Usage,
@@ -45,21 +45,21 @@ pub use ids::{
     AttemptId, BootId, CopiesEpoch, Epoch, Generation, HostId, Incarnation, InstanceNonce, OperationId, PoolId, VmId,
     VmNumber,
 };
-pub use image::{Image, ImageDigest, ImageName};
+pub use images::{Image, ImageDigest, ImageName};
 pub use invalid::{Checks, Invalid, Problem};
 pub use migration::{Migration, MigrationSide, Receiver};
 pub use name::{HostName, LabelKey, LabelValue, PoolName, RequestId, ShortName, TokenId, UserName, VmName};
-pub use network::{Lan, Network, NetworkAddress, NetworkKind, Private, is_made_by_people};
-pub use operation::{
+pub use networks::{Lan, Network, NetworkAddress, NetworkKind, Private, is_made_by_people};
+pub use operations::{
     Decision, DiskWork, GuestPatch, HostUpgrade, Operation, OperationError, OperationKind, OperationState,
     OperationStep, PatchPhase, PatchProgress, Probe, Progress, RebootPolicy, RepositoryWork, Requester, Task,
     UpgradePhase, UpgradeProgress, WorkAction, WorkItem, Workflow, WorkflowKind,
 };
-pub use points::{
+pub use reference::VmRef;
+pub use replicas::{Copies, CopiesMove, Copy, CopyState, PoolStamps};
+pub use snapshots::{
     BackupFailure, BackupState, BootedBackup, Consistency, LastBackup, ReplacedDisks, RestorePoints, Snapshot,
 };
-pub use reference::VmRef;
-pub use role::Role;
 pub use spec::{
     Affinity, AgentPolicy, AllowedPorts, BackingImage, BridgeName, CardName, Cdrom, CloudInit, Cpu, CpuModel,
     Dependency, DependencyReached, DirectBoot, Disk, DiskAio, DiskBus, DiskCache, DiskDiscard, DiskFormat,
@@ -71,4 +71,4 @@ pub use state::{ParseVmStateError, PauseCause, QemuRunState, VmState};
 pub use status::{AgentHealth, Condition, Exit, ObservedState, QemuProcess, VmStatus, VmStatusFields};
 pub use timings::{Timings, TimingsFields};
 pub use vlan::VlanId;
-pub use vm::{Placement, PowerWanted, VmRecord, VmRecordParts};
+pub use vms::{Placement, PowerWanted, VmRecord, VmRecordParts};

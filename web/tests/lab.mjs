@@ -1,4 +1,4 @@
-// The cluster that tests/src/cluster/page.rs has started, and a browser for it.
+// The cluster that tests/src/page.rs has started, and a browser for it.
 import { execFile } from 'node:child_process';
 import { existsSync } from 'node:fs';
 import { connect } from 'node:net';

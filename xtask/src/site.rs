@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result};
 
-const REAPER: &str = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/src/reaper.sh"));
+const REAPER: &str = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/src/lab/reaper.sh"));
 
 pub struct Site {
     directory: PathBuf,

@@ -16,7 +16,7 @@ pub mod settings;
 pub mod targets;
 
 use plasmavmc_core::code::Code;
-use plasmavmc_core::lifecycle::Rejection;
+use plasmavmc_core::vms::lifecycle::Rejection;
 use plasmavmc_types::{Invalid, ShortName};
 
 pub use jobs::task_of;

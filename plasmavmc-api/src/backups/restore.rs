@@ -3,12 +3,13 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
+use plasmavmc_core::backups::restored;
+use plasmavmc_core::backups::restored::{Predecessor, Purpose};
 use plasmavmc_core::code::Code;
-use plasmavmc_core::lifecycle::{refusal, refuse_protected};
-use plasmavmc_core::restored::{Predecessor, Purpose};
+use plasmavmc_core::snapshots;
 use plasmavmc_core::snapshots::AtHome;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::{restored, snapshots};
+use plasmavmc_core::vms::lifecycle::{refusal, refuse_protected};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::RestoreBackupRequest;
 use plasmavmc_store::Transaction;

@@ -1,9 +1,10 @@
 //! `plasmavmc.BackupService`.
 
-use plasmavmc_core::lifecycle::Rejection;
+use plasmavmc_core::backups::restored;
 use plasmavmc_core::problem::{BySubject, Problem};
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::{backups, restored, snapshots};
+use plasmavmc_core::vms::lifecycle::Rejection;
+use plasmavmc_core::{backups, snapshots};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::backup_service_server::BackupService;
 use plasmavmc_proto::api::{

@@ -4,10 +4,11 @@
 
 use std::collections::BTreeMap;
 
+use plasmavmc_core::backups;
+use plasmavmc_core::backups::restored;
+use plasmavmc_core::backups::restored::Purpose;
 use plasmavmc_core::code::Code;
-use plasmavmc_core::restored::Purpose;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::{backups, restored};
 use plasmavmc_proto::api::{MissingVm, RestoreSettingsResponse};
 use plasmavmc_store::{Entry, Key, TheCluster, Transaction};
 use plasmavmc_types::{Network, PowerWanted, Saved, VmId, VmRecord, VmSpec};

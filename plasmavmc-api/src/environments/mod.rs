@@ -16,7 +16,7 @@ mod progress;
 use std::sync::Arc;
 
 use outside::{CallsOf, Outside};
-use plasmavmc_core::scope::Scope;
+use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::environment_service_server::EnvironmentService;

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use chainfire::kv::KvError;
-use plasmavmc_core::lifecycle::Rejection;
+use plasmavmc_core::vms::lifecycle::Rejection;
 use plasmavmc_types::{
     HostId, Invalid, Operation, OperationError, OperationId, OperationState, PoolName, Role, Volume,
 };

@@ -1,7 +1,7 @@
 //! CreateImage: an image from a disk of a VM, made on the host that has the disk.
 
-use plasmavmc_core::lifecycle::Rejection;
-use plasmavmc_core::originals::{Original, original};
+use plasmavmc_core::images::{Original, original};
+use plasmavmc_core::vms::lifecycle::Rejection;
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::CreateImageRequest;
 use plasmavmc_store::peers::Server;

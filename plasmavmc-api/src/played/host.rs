@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use chainfire::kv::Kv;
 use plasmavmc_core::code::Code;
-use plasmavmc_core::lifecycle::{Verdict, verdict};
 use plasmavmc_core::view::{ClusterView, Stored, VmView};
+use plasmavmc_core::vms::lifecycle::{Verdict, verdict};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Cache, Entry, Key, Transaction, WriteError, commit};
 use plasmavmc_types::{

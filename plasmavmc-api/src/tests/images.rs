@@ -2,7 +2,7 @@
 
 use api::disk_location::Location;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::volumes::drop_image;
+use plasmavmc_core::vms::volumes::drop_image;
 use plasmavmc_proto::api;
 use plasmavmc_store::{Key, Transaction, samples};
 use plasmavmc_types::{Image, ImageDigest, ImageName};

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use futures::future::join_all;
 use futures::{FutureExt, StreamExt, stream};
-use plasmavmc_core::scope::Scope;
+use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::stored::{Amounts, Limits};
 use plasmavmc_proto::api::watch_vms_response::change::Change;
 use plasmavmc_store::{Entry, Transaction, User, samples};

@@ -4,12 +4,13 @@
 use std::num::NonZeroU64;
 
 use plasmavmc_core::code::Code;
-use plasmavmc_core::lifecycle::{Rejection, admit, admit_delete};
 use plasmavmc_core::operations::plans;
 use plasmavmc_core::operations::workflow::Builder;
 use plasmavmc_core::placement::lacks_at_home;
 use plasmavmc_core::view::{ClusterView, Heard};
-use plasmavmc_core::{migration, plan, snapshots, visible};
+use plasmavmc_core::vms::lifecycle::{Rejection, admit, admit_delete};
+use plasmavmc_core::vms::visible;
+use plasmavmc_core::{migration, plan, snapshots};
 use plasmavmc_proto::api;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Transaction, failpoint, new_operation_id};

@@ -1,9 +1,9 @@
 //! CreateVm.
 
+use plasmavmc_core::access::scope::{Scope, find_referenced};
 use plasmavmc_core::admission::{NewVm, refuse_name};
-use plasmavmc_core::lifecycle::Admission;
-use plasmavmc_core::scope::{Scope, find_referenced};
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::vms::lifecycle::Admission;
 use plasmavmc_proto::api;
 use plasmavmc_proto::convert::spec::{refuse_large, spec_from_api};
 use plasmavmc_store::clock::wall_ms;

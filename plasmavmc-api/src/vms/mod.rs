@@ -25,8 +25,8 @@ pub mod watch;
 
 use std::time::Duration;
 
-use plasmavmc_core::addresses;
-use plasmavmc_core::unknown::has_bridges;
+use plasmavmc_core::admission::unknown::has_bridges;
+use plasmavmc_core::networks::addresses;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
 use plasmavmc_types::{BridgeName, MacAddress, VmId};

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use plasmavmc_core::code::Code;
-use plasmavmc_core::lifecycle::Rejection;
 use plasmavmc_core::replicas::Known;
 use plasmavmc_core::replicas::accept::accept;
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::vms::lifecycle::Rejection;
 use plasmavmc_proto::api;
 use plasmavmc_proto::node::FindCopyRequest;
 use plasmavmc_store::clock::{time_text, wall_ms};

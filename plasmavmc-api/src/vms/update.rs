@@ -1,10 +1,10 @@
 //! UpdateVm: changes the specification of a VM. A running VM stays as it was started; the next start uses the new one.
 
+use plasmavmc_core::access::scope::find_referenced;
 use plasmavmc_core::admission::{AdmissionError, refuse_stale};
 use plasmavmc_core::backups;
-use plasmavmc_core::devices::Difference;
-use plasmavmc_core::scope::find_referenced;
 use plasmavmc_core::view::{ClusterView, Stored};
+use plasmavmc_core::vms::devices::Difference;
 use plasmavmc_proto::api;
 use plasmavmc_proto::convert::spec::{refuse_large, spec_from_api};
 use plasmavmc_store::{Key, Transaction, failpoint};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use plasmavmc_core::migration::drain;
 use plasmavmc_core::operations::upgrade;
 use plasmavmc_core::view::{ClusterView, Heard};
-use plasmavmc_core::visible;
+use plasmavmc_core::vms::visible;
 use plasmavmc_proto::api::host_package::State;
 use plasmavmc_proto::api::{HostPackage, PackageRequest};
 use plasmavmc_store::clock::wall_ms;

@@ -5,7 +5,7 @@ use plasmavmc_types::VmDefaults;
 
 use super::compose::{Compose, exposed};
 use crate::args::AppArgs;
-use crate::environment::declared_fields;
+use crate::environments::declared_fields;
 use crate::fields::Node;
 use crate::parse::DiskArg;
 
@@ -111,7 +111,7 @@ mod tests {
     use crate::app::compose::read;
     use crate::app::tests::args;
     use crate::app::variables::Variables;
-    use crate::environment::tests::reading::environment as declared_in;
+    use crate::environments::tests::reading::environment as declared_in;
 
     fn compose(text: &str) -> Compose {
         let text = format!("{text}services: {{web: {{image: nginx, ports: [\"8080:80\"]}}}}");

@@ -5,7 +5,7 @@ use std::path::{Component, Path};
 
 use super::compose::Need;
 use crate::failure::Failure;
-use crate::vm::read_text;
+use crate::vms::read_text;
 
 /// Every guest has these itself.
 const OF_SYSTEM: [&str; 18] = [

@@ -12,23 +12,23 @@ mod variables;
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use compose::{Compose, Port, exposed};
+use declare::{LABEL, change, environment_file, environment_name, new_vm};
+use files::{File, add_needed};
 use plasmavmc_proto::api::{
     CreateVmRequest, DeclaredEnvironment, DeclaredVm, ExposedPort, GuestScript, ListImagesRequest, PullImageRequest, Vm,
 };
 use plasmavmc_types::VmName;
 use tonic::Code;
+use variables::Variables;
 
 use crate::args::{AppArgs, AppCommand, ApplyArgs};
 use crate::context::Context;
-use crate::environment::apply_declared;
+use crate::environments::apply_declared;
 use crate::failure::Failure;
 use crate::fields::{merge, node_of};
 use crate::show::addresses;
-use crate::vm::{choose_keys, current, note_exposed_ports, read_text};
-use compose::{Compose, Port, exposed};
-use declare::{LABEL, change, environment_file, environment_name, new_vm};
-use files::{File, add_needed};
-use variables::Variables;
+use crate::vms::{choose_keys, current, note_exposed_ports, read_text};
 
 /// An application, as its files describe it.
 struct App {

@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 
 use super::files::File;
 use crate::args::AppArgs;
-use crate::vm::quoted;
+use crate::vms::quoted;
 
 const INSTALL: &str = include_str!("guest/install.sh");
 const IS_INSTALLED: &str = "docker info >/dev/null 2>&1 && (docker compose version || docker-compose version)";

@@ -3,19 +3,19 @@
 //! Every command shows an example that a test parses. A command about a VM requires its name: without it the command
 //! fails before it sends anything.
 
+mod access;
 mod alert;
 mod app;
-mod backup;
+mod backups;
 mod cluster;
 mod convert;
-mod environment;
-mod guest;
-mod image;
+mod environments;
+mod guests;
+mod images;
 mod patch;
 mod spec;
 mod tools;
-mod user;
-mod vm;
+mod vms;
 mod volume;
 
 use std::path::PathBuf;
@@ -26,9 +26,10 @@ use clap::{ArgAction, Args, Parser, Subcommand, ValueEnum};
 use crate::failure::EXIT_STATUSES;
 use crate::parse::parse_duration;
 
+pub use access::{QuotaArgs, RoleArg, UserCommand};
 pub use alert::AlertCommand;
 pub use app::{AppArgs, AppCommand};
-pub use backup::{
+pub use backups::{
     AccessArgs, ArrivalArgs, BackupCommand, FileArgs, ImportCommand, PlanArgs, PlanCommand, ProxmoxArgs, RestoreArgs,
     SnapshotCommand, TargetCommand, WhichBackup,
 };
@@ -37,14 +38,13 @@ pub use cluster::{
     TokenArgs, UpgradeArgs,
 };
 pub use convert::{ConvertArgs, DefinitionKind};
-pub use environment::{ApplyArgs, ApplyFilesArgs, DiffArgs, EnvironmentCommand};
-pub use guest::GuestCommand;
-pub use image::{ImageArgs, ImageCommand, ImportArgs};
+pub use environments::{ApplyArgs, ApplyFilesArgs, DiffArgs, EnvironmentCommand};
+pub use guests::GuestCommand;
+pub use images::{ImageArgs, ImageCommand, ImportArgs};
 pub use patch::{PatchArgs, RebootWhen};
 pub use spec::{BoardArgs, CreateArgs, GuestArgs, PolicyArgs};
 pub use tools::{BundleArgs, DoctorArgs, EventsArgs, KvCommand, OpCommand, OpListArgs};
-pub use user::{QuotaArgs, RoleArg, UserCommand};
-pub use vm::{
+pub use vms::{
     CloneArgs, ConsoleArgs, DeleteArgs, ExplainArgs, GetArgs, ListArgs, MigrateArgs, Milestone, PowerArgs, ProxyArgs,
     QuickArgs, RebootArgs, RecoverArgs, RestartArgs, ScreenArgs, SshArgs, StartArgs, StopArgs, UntilArgs, UpdateArgs,
     UsageArgs, VmCommand, WaitArgs, WatchArgs,

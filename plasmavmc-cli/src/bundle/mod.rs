@@ -11,14 +11,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use plasmavmc_proto::api::{ClusterStatusRequest, ExplainVmRequest, ListHostsRequest, ListVmsRequest};
+use redact::redacted;
 
 use crate::args::{BundleArgs, EventsArgs};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::fields::{Node, node_of};
 use crate::show::{clock_time, event_line, print};
-use crate::{events, ops, vm};
-use redact::redacted;
+use crate::{events, operations, vms};
 
 /// In a large cluster, only the VMs in the worst state are explained.
 const EXPLAINED: usize = 50;
@@ -75,7 +75,7 @@ impl Bundle {
             hosts.map(|answer| answer.hosts.iter().map(node_of).collect()),
         );
         self.vms(context).await;
-        let operations = ops::all(context, "", true, OPERATIONS).await;
+        let operations = operations::all(context, "", true, OPERATIONS).await;
         self.part(
             "operations.json",
             operations.map(|found| found.iter().map(node_of).collect()),
@@ -95,7 +95,7 @@ impl Bundle {
             stale: true,
             ..ListVmsRequest::default()
         };
-        let vms = match vm::all_vms(context, request).await {
+        let vms = match vms::all_vms(context, request).await {
             Ok(vms) => vms,
             Err(failure) => return self.missing.push(format!("vms.json: {failure}")),
         };

@@ -12,7 +12,7 @@ use super::environment::{Environment, Vm, fields};
 use super::{Problem, names};
 use crate::fields::{Mapping, Node, kind};
 use crate::parse::show_size_mb;
-use crate::vm::quoted;
+use crate::vms::quoted;
 
 /// Parts of the names of known cloud images, and the names under which the cluster finds them by itself.
 const KNOWN_IMAGES: &[(&str, &str)] = &[

@@ -12,8 +12,9 @@ use plasmavmc_proto::api::CreateVmRequest;
 
 use crate::args::{ConvertArgs, DefinitionKind};
 use crate::failure::Failure;
-use crate::show::{self, Screen};
-use crate::vm::read_text;
+use crate::show;
+use crate::show::Screen;
+use crate::vms::read_text;
 use environment::Environment;
 
 pub use environment::{LAN, PRIVATE};
@@ -64,7 +65,7 @@ pub fn moving(id: u32, text: &str) -> Result<Moving, String> {
     let mut environment = Environment::default();
     proxmox::add(&mut environment, &format!("{id}.conf"), text).map_err(told)?;
     let notes = environment.vms.iter().flat_map(|vm| vm.lost.clone()).collect();
-    proxmox::moving(crate::environment::only_vm(&environment.text())?, notes, text).map_err(told)
+    proxmox::moving(crate::environments::only_vm(&environment.text())?, notes, text).map_err(told)
 }
 
 /// Adds the VMs of one file.

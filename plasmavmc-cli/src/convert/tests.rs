@@ -5,7 +5,7 @@ use prost::Message;
 use uuid::Uuid;
 
 use super::*;
-use crate::environment::tests::reading::environment as declared_in;
+use crate::environments::tests::reading::environment as declared_in;
 use crate::fields::Node;
 
 const SHOP: (&str, &str) = ("100.conf", include_str!("tests/100.conf"));

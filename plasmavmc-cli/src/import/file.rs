@@ -1,9 +1,10 @@
 //! `plasmavmc import file`: a VM from an OVA or OVF file, from a definition of libvirt's, or from its disks alone.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, Read};
+use std::fs::File;
+use std::io::Read;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use plasmavmc_proto::api::nic::Network;
 use plasmavmc_proto::api::{CreateVmRequest, DiskBus, Firmware, NicModel, Progress};
@@ -19,7 +20,7 @@ use crate::convert::PRIVATE;
 use crate::failure::Failure;
 use crate::parse::show_size_mb;
 use crate::progress::{StepLine, interruptible};
-use crate::vm::{read_text, set_usual};
+use crate::vms::{read_text, set_usual};
 
 const MAX_DESCRIPTION_BYTES: u64 = 16 << 20;
 

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use super::sandbox;
 use crate::failure::Failure;
-use crate::vm::quoted_if_needed;
+use crate::vms::quoted_if_needed;
 
 /// So much room is needed in the directory for temporary files.
 pub const PART_BYTES: u64 = 256 << 20;

@@ -17,12 +17,14 @@ mod proxmox_host;
 mod sandbox;
 mod upload;
 
-use plasmavmc_proto::api::{self, CreateVmRequest, DiskLocation, ListVmsRequest, disk_location::Location};
+use plasmavmc_proto::api;
+use plasmavmc_proto::api::disk_location::Location;
+use plasmavmc_proto::api::{CreateVmRequest, DiskLocation, ListVmsRequest};
 
 use crate::args::{ArrivalArgs, ImportCommand};
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::vm::all_vms;
+use crate::vms::all_vms;
 
 /// The variables of the firmware with 4 MB. Their volume may be larger.
 const UEFI_VARS_BYTES: usize = 540_672;

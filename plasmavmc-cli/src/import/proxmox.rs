@@ -7,7 +7,8 @@
 
 use std::cell::Cell;
 
-use plasmavmc_proto::api::{self, Progress};
+use plasmavmc_proto::api;
+use plasmavmc_proto::api::Progress;
 
 use super::proxmox_host::{Read, Source, Volume};
 use super::upload::Upload;
@@ -17,7 +18,7 @@ use crate::context::Context;
 use crate::convert::{Moving, moving};
 use crate::failure::Failure;
 use crate::progress::{StepLine, interruptible};
-use crate::vm::confirm;
+use crate::vms::confirm;
 
 pub async fn run(context: &Context, args: ProxmoxArgs) -> Result<(), Failure> {
     let source = Source {

@@ -10,7 +10,7 @@ use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::failure::Failure;
-use crate::vm::quoted;
+use crate::vms::quoted;
 
 const READ_VOLUME: &str = include_str!("read_volume.pl");
 /// For a guest to shut down, for somebody to type a password, and for the next block.

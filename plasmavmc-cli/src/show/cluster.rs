@@ -47,7 +47,7 @@ pub fn status_text(status: &ClusterStatus, colours: bool) -> String {
     timings_lines(&mut detail, status);
     protection_lines(&mut detail, status);
     if let Some(backups) = status.backups.filter(|backups| backups.vms > 0) {
-        detail.line("backups", super::backup::coverage_text(backups, super::now_ms()));
+        detail.line("backups", super::backups::coverage_text(backups, super::now_ms()));
     }
     detail
         .line("reported by", &status.answered_by)

@@ -3,22 +3,23 @@
 //! Standard output contains only the result, so that it can be piped. Everything else (progress, notes, questions,
 //! failures) goes to standard error.
 
+mod access;
 mod age;
-mod backup;
+mod backups;
 mod cluster;
 mod detail;
 mod event;
-mod guest;
+mod guests;
 mod host;
-mod image;
-mod operation;
+mod images;
+mod operations;
 mod table;
 mod usage;
-mod user;
-mod vm;
+mod vms;
 mod volume;
 
-use std::io::{self, IsTerminal, Write};
+use std::io;
+use std::io::{IsTerminal, Write};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use anstream::{AutoStream, ColorChoice};
@@ -28,18 +29,18 @@ use crate::args::{Form, Global};
 use crate::failure::Failure;
 use crate::fields::{Described, Node, node_of};
 
+pub use access::{limits_text, role_word, users_table};
 pub use age::{age, clock_time, milliseconds};
-pub use backup::{backups_table, plans_table, short_id, snapshots_table, states_table, targets_table};
+pub use backups::{backups_table, plans_table, short_id, snapshots_table, states_table, targets_table};
 pub use cluster::{fates_table, members_table, status_text, timings_table};
 pub use event::event_line;
-pub use guest::{channel_text, health_text, info_text};
+pub use guests::{channel_text, health_text, info_text};
 pub use host::{host_text, hosts_table, moves_table, networks_table, pools_table};
-pub use image::{images_table, offers_table};
-pub use operation::{item_line, operation_text, operations_table};
+pub use images::{images_table, offers_table};
+pub use operations::{item_line, operation_text, operations_table};
 pub use table::{Cell, Table, Tone, printable};
 pub use usage::usage_text;
-pub use user::{limits_text, role_word, users_table};
-pub use vm::{addresses, explain_text, state_word, vm_line, vm_text, vms_table};
+pub use vms::{addresses, explain_text, state_word, vm_line, vm_text, vms_table};
 pub use volume::volumes_table;
 
 /// The output settings of this command.

@@ -3,7 +3,7 @@
 use plasmavmc_proto::api::agent::{Period, Report, Telemetry};
 
 use super::detail::Detail;
-use super::image::show_bytes;
+use super::images::show_bytes;
 use super::table::{Cell, Table};
 use super::{age, milliseconds};
 

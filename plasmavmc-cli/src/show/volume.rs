@@ -3,7 +3,7 @@
 use plasmavmc_proto::api::PoolVolume;
 
 use super::age;
-use super::image::show_bytes;
+use super::images::show_bytes;
 use super::table::{Cell, Table, Tone};
 use crate::parse::show_size_mb;
 

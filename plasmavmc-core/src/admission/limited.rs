@@ -2,11 +2,11 @@
 
 use plasmavmc_types::{Disk, DiskLocation, ImageDigest, VmId, VmName, VmSpec};
 
+use crate::access::scope::Scope;
 use crate::admission::AdmissionError;
-use crate::lifecycle::Rejection;
 use crate::operations::workflow::planned_vms;
-use crate::scope::Scope;
 use crate::view::ClusterView;
+use crate::vms::lifecycle::Rejection;
 
 /// Refuses a VM that the user would not see, and what has no known owner: files in pools, and disks of deleted VMs.
 pub fn refuse_escape(scope: &Scope, wanted: &VmSpec, before: Option<&VmSpec>) -> Result<(), AdmissionError> {

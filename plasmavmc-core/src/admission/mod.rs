@@ -11,21 +11,25 @@
 mod disks;
 mod limited;
 mod reach;
+pub mod subnets;
+pub mod unknown;
 
 pub(crate) use disks::refuse_other_content;
 pub use limited::refuse_name;
 use plasmavmc_types::{Affinity, Checks, Invalid, Role, VmId, VmNumber, VmRecord, VmSpec};
 
-use crate::addresses::{self, with_addresses};
+use crate::access::scope::Scope;
+use crate::admission::unknown::unknown_places;
 use crate::code::Code;
-use crate::lifecycle::Rejection;
+use crate::failover::ha;
+use crate::migration;
+use crate::networks::addresses::with_addresses;
+use crate::networks::{addresses, exposed};
 use crate::placement::too_large;
 use crate::replicas::record;
-use crate::scope::Scope;
 use crate::transaction::Transaction;
-use crate::unknown::unknown_places;
 use crate::view::ClusterView;
-use crate::{exposed, ha, migration};
+use crate::vms::lifecycle::Rejection;
 
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum AdmissionError {

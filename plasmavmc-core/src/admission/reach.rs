@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use plasmavmc_types::{DiskLocation, NicNetwork, Role, VmSpec};
 
 use crate::admission::AdmissionError;
-use crate::lifecycle::Rejection;
+use crate::vms::lifecycle::Rejection;
 
 /// Refuses what the VM did not have before.
 pub fn refuse_reach(role: Role, wanted: &VmSpec, before: Option<&VmSpec>) -> Result<(), AdmissionError> {

@@ -1,5 +1,7 @@
 //! Which backups and tests are due, and what is wrong with them.
 
+pub mod restored;
+
 use std::cmp::Reverse;
 use std::num::NonZeroU32;
 use std::time::Duration;

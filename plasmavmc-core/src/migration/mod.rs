@@ -23,14 +23,14 @@ use plasmavmc_types::{
 };
 
 use crate::code::Code;
-use crate::devices::Difference;
-use crate::lifecycle::{Admission, Rejection, admit, refusal};
 use crate::placement::{Asked, Loads, Roll};
 use crate::replicas::{Known, record};
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, Heard, Stored, VmView};
-use crate::visible;
+use crate::vms::devices::Difference;
+use crate::vms::lifecycle::{Admission, Rejection, admit, refusal};
+use crate::vms::visible;
 
 /// What a client asks for.
 #[derive(Debug, Clone, Copy)]

@@ -7,11 +7,11 @@
 use plasmavmc_types::{ObservedState, Operation, OperationKind, OperationState, PowerWanted, Task, VmRecord};
 
 use crate::code::Code;
-use crate::lifecycle::{Rejection, refusal};
 use crate::migration;
 use crate::stored::Key;
 use crate::transaction::Transaction;
 use crate::view::{Stored, VmView};
+use crate::vms::lifecycle::{Rejection, refusal};
 
 /// Requests the cancellation of an operation; the controller then records that it was cancelled. A VM that was to start
 /// is wanted off from then on.

@@ -17,12 +17,12 @@ pub mod workflow;
 use plasmavmc_types::{DiskWork, HostId, Operation, OperationError, OperationId, OperationState, Task};
 
 use crate::code::Code;
-use crate::lifecycle::{Rejection, patience_ms, refusal};
-use crate::snapshots::{self, AtHome};
+use crate::snapshots::AtHome;
 use crate::stored::Key;
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, Stored};
-use crate::{backups, environments};
+use crate::vms::lifecycle::{Rejection, patience_ms, refusal};
+use crate::{backups, environments, snapshots};
 
 /// The reasons of [`cancelled`] and [`interrupted`].
 pub const CANCELLED: &str = "OPERATION_CANCELLED";

@@ -9,11 +9,11 @@ use plasmavmc_types::{
 };
 
 use super::workflow::{Builder, end_item};
-use crate::lifecycle::Rejection;
+use crate::images::original;
 use crate::migration::balance;
-use crate::originals::original;
 use crate::view::{ClusterView, Heard};
-use crate::visible;
+use crate::vms::lifecycle::Rejection;
+use crate::vms::visible;
 
 /// A host takes eight imports into a pool at once, including those of others.
 const PARALLEL_COPIES: usize = 4;

@@ -12,7 +12,7 @@ use plasmavmc_types::{
 
 use crate::replicas::{COPIES, Known};
 use crate::view::{ClusterView, Heard};
-use crate::visible;
+use crate::vms::visible;
 
 fn is_protected(view: &ClusterView, vm: VmId) -> bool {
     Known::of(view, vm).is_some_and(|known| view.hosts.keys().filter(|host| known.is_there(**host)).count() >= COPIES)

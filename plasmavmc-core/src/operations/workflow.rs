@@ -11,12 +11,12 @@ use plasmavmc_types::{
 };
 
 use super::{Outcome, cancel, cancelled, interruption, state_after};
+use crate::access::scope::Scope;
 use crate::code::Code;
-use crate::lifecycle::{Rejection, refusal};
-use crate::scope::Scope;
 use crate::stored::{DroppedImage, Entry, Key};
 use crate::transaction::{OPERATIONS_AT_ONCE, Transaction};
 use crate::view::ClusterView;
+use crate::vms::lifecycle::{Rejection, refusal};
 
 const MAX_OPEN_PER_REQUESTER: usize = 64;
 const MAX_RESULT_BYTES: usize = 256;

@@ -11,11 +11,11 @@ use plasmavmc_types::{Heartbeat, HostId, HostMode, HostName, HostRecord, NicNetw
 
 use super::Loads;
 use super::load::Besides;
-use crate::opened::{Opened, opened_in_place};
 use crate::replicas::{Known, leader};
 use crate::view::{ClusterView, Heard, HostView};
-use crate::visible::{HostState, has_lost_host, host};
-use crate::volumes::kept_on;
+use crate::vms::opened::{Opened, opened_in_place};
+use crate::vms::visible::{HostState, has_lost_host, host};
+use crate::vms::volumes::kept_on;
 
 /// A copy on a host that has been away for so long is replaced, if another host can take it. A reboot takes less.
 const REPLACE_COPY_AFTER_MS: u64 = 600_000;

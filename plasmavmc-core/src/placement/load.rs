@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use plasmavmc_types::{HostId, PowerWanted, VmId, VmRecord};
 
 use crate::view::{ClusterView, VmView};
-use crate::visible::{has_lost_host, running_memory_mb, runs_nowhere};
+use crate::vms::visible::{has_lost_host, running_memory_mb, runs_nowhere};
 
 /// The load of one host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -5,11 +5,11 @@ use plasmavmc_types::{OperationKind, OperationState};
 use super::place::Search;
 use super::{ControlKind, Planning, is_wanted_on, living};
 use crate::code::Code;
-use crate::lifecycle::{Admission, Rejection, refusal};
 use crate::migration::{Request, destination};
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, Heard};
-use crate::visible::runs_nowhere;
+use crate::vms::lifecycle::{Admission, Rejection, refusal};
+use crate::vms::visible::runs_nowhere;
 
 /// The move, with its operation, which is done at once. `VM_RUNNING` is reported last: it tells the caller that it is worth
 /// stopping the VM.

@@ -5,7 +5,7 @@ use plasmavmc_types::{HostId, PowerWanted};
 use super::Planning;
 use crate::placement::{Asked, Verdict};
 use crate::view::VmView;
-use crate::visible::seconds;
+use crate::vms::visible::seconds;
 
 /// More would only fill the store: people read only the first ones.
 const MAX_HOSTS: usize = 16;

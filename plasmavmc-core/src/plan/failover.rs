@@ -19,11 +19,11 @@ use plasmavmc_types::{
 
 use super::place::{Choice, Going, Search};
 use super::{ControlKind, Planning, is_wanted_on};
-use crate::boot;
 use crate::stored::{Entry, Key};
 use crate::transaction::{OPERATIONS_AT_ONCE, Transaction};
 use crate::view::{ClusterView, Stored, VmView};
-use crate::visible::{is_fenced, runs_nowhere};
+use crate::vms::boot;
+use crate::vms::visible::{is_fenced, runs_nowhere};
 
 /// How many VMs one host may be starting at a time because of a failover.
 pub const STARTS_PER_HOST: usize = 16;

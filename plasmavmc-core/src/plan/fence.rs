@@ -6,10 +6,10 @@
 use plasmavmc_types::Decision;
 
 use super::{ControlKind, Planning};
-use crate::liveness::{Judgement, Overdue, judge};
+use crate::failover::liveness::{Judgement, Overdue, judge};
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
-use crate::visible::seconds;
+use crate::vms::visible::seconds;
 
 impl Planning<'_> {
     pub(super) fn fence_silent(&mut self) {

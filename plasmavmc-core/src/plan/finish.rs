@@ -14,7 +14,7 @@ use crate::operations;
 use crate::operations::cancel::cancelled;
 use crate::transaction::Transaction;
 use crate::view::{Stored, VmView};
-use crate::visible::{HostState, after_failure, host, seconds};
+use crate::vms::visible::{HostState, after_failure, host, seconds};
 
 /// A host that is alive gets this much time after the deadline to end its operations itself, because it knows more
 /// about them.

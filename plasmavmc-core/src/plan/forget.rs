@@ -8,7 +8,7 @@ use crate::code::Code;
 use crate::stored::{Entry, Key};
 use crate::transaction::{OPERATIONS_AT_ONCE, Transaction};
 use crate::view::{ClusterView, Stored, VmView};
-use crate::visible::{has_lost_host, runs_nowhere};
+use crate::vms::visible::{has_lost_host, runs_nowhere};
 
 impl<'a> Planning<'a> {
     pub(super) fn forget_deleted(&mut self) {

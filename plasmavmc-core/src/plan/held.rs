@@ -9,7 +9,7 @@ use plasmavmc_types::{VmId, VmRecord};
 
 use super::Planning;
 use crate::view::{ClusterView, VmView};
-use crate::visible::is_unconfirmed;
+use crate::vms::visible::is_unconfirmed;
 
 impl Planning<'_> {
     /// Why a VM must not be moved or started, if that is so.

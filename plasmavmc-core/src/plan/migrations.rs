@@ -12,7 +12,7 @@ use crate::migration::{Chooser, Planned, give_up, sends_disks};
 use crate::stored::Key;
 use crate::transaction::Transaction;
 use crate::view::{HostView, VmView};
-use crate::visible::is_fenced;
+use crate::vms::visible::is_fenced;
 
 impl Planning<'_> {
     /// Only one, so that the next plan knows where it goes.

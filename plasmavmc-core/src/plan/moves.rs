@@ -14,11 +14,11 @@ use plasmavmc_types::{HaPolicy, HostId, HostMode, Leaving, ObservedState, Restar
 use super::finish::is_about;
 use super::place::{Choice, Going, Search};
 use super::{ControlKind, Planning, is_wanted_on};
-use crate::boot;
-use crate::conditions::{NO_DISKS, WAITING, has};
 use crate::stored::Key;
 use crate::view::{Stored, VmView};
-use crate::visible::{HostState, has_lost_host, host, runs_nowhere};
+use crate::vms::boot;
+use crate::vms::conditions::{NO_DISKS, WAITING, has};
+use crate::vms::visible::{HostState, has_lost_host, host, runs_nowhere};
 
 /// How many VMs one plan may move.
 const MAX_MOVED: usize = 64;

@@ -3,11 +3,11 @@
 use plasmavmc_types::{HostId, Placement, VmId, VmRecord};
 
 use super::{ControlKind, Planning, is_wanted_on, living};
-use crate::boot;
 use crate::replicas::{Known, leader};
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::{Stored, VmView};
+use crate::vms::boot;
 
 /// How many VMs one plan may place. The next plan places the rest, on a view that contains these.
 const MAX_PLACED: usize = 256;

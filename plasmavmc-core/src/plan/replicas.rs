@@ -15,7 +15,7 @@ use crate::replicas::{Known, leader};
 use crate::stored::Entry;
 use crate::transaction::Transaction;
 use crate::view::{Stored, VmView};
-use crate::visible::is_fenced;
+use crate::vms::visible::is_fenced;
 
 impl Planning<'_> {
     pub(super) fn keep_copies(&mut self) {

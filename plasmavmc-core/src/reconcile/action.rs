@@ -2,8 +2,8 @@
 
 use plasmavmc_types::{AttemptId, Epoch, Generation, Incarnation, OperationId, VmId};
 
-use crate::devices::DeviceChange;
 use crate::transaction::Transaction;
+use crate::vms::devices::DeviceChange;
 
 /// One action. For each VM there is at most one write and one action on its machine at a time. Both may run in parallel
 /// with those of other VMs.

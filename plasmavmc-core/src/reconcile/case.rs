@@ -6,10 +6,10 @@ use plasmavmc_types::{
 
 use super::here::{Here, HereVm, Local, Machine, Observed, OwnSession};
 use super::{HereWrite, HostAction, Why};
-use crate::conditions;
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::Stored;
+use crate::vms::conditions;
 
 /// The longest list of crashes that a status holds.
 const MAX_CRASHES: usize = 101;

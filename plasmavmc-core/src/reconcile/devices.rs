@@ -6,8 +6,8 @@
 use super::HostAction;
 use super::case::Placed;
 use super::here::{Machine, Observed, Unchanged};
-use crate::conditions::COUNTS_LATER;
-use crate::devices::{DeviceChange, Difference};
+use crate::vms::conditions::COUNTS_LATER;
+use crate::vms::devices::{DeviceChange, Difference};
 
 /// The next change.
 pub(super) fn act(placed: &Placed<'_>) -> Option<HostAction> {

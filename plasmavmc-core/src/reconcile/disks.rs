@@ -12,7 +12,7 @@ use super::here::LaunchFailureKind;
 use super::{HostAction, Why};
 use crate::transaction::OPERATIONS_AT_ONCE;
 use crate::view::Stored;
-use crate::visible::runs_nowhere;
+use crate::vms::visible::runs_nowhere;
 
 /// Records the volumes that this host has created or removed.
 pub(super) fn write(placed: &Placed<'_>) -> Option<HostAction> {

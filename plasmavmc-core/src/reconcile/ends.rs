@@ -9,11 +9,11 @@ use super::case::Placed;
 use super::report::end_starts;
 use super::{HostAction, Why};
 use crate::code::Code;
-use crate::conditions;
-use crate::restart::{RestartDecision, next};
 use crate::transaction::{OPERATIONS_AT_ONCE, Transaction};
 use crate::view::Stored;
-use crate::visible::{after_failure, seconds};
+use crate::vms::conditions;
+use crate::vms::restart::{RestartDecision, next};
+use crate::vms::visible::{after_failure, seconds};
 
 /// A process is gone, or was never found.
 pub(super) fn ended(placed: &Placed<'_>, how: Exit, last_words: &str) -> Option<HostAction> {

@@ -9,12 +9,13 @@ use plasmavmc_types::{
     VmSpec, Volume,
 };
 
-use crate::boot;
 use crate::code::Code;
-use crate::devices::DeviceChange;
-use crate::ha::{self, Leasing};
+use crate::failover::ha;
+use crate::failover::ha::Leasing;
 use crate::room::Room;
 use crate::view::{ClusterView, Stored, VmView, revision_of};
+use crate::vms::boot;
+use crate::vms::devices::DeviceChange;
 
 /// The state of a machine on this host, as last observed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,7 +7,7 @@ use plasmavmc_types::{ObservedState, OperationKind, PowerWanted, QemuRunState};
 use super::case::{Case, Placed};
 use super::here::{Machine, Observed};
 use super::{HostAction, KillWhy, leave};
-use crate::conditions;
+use crate::vms::conditions;
 
 pub(super) fn needed(case: &Case<'_>) -> Option<HostAction> {
     let machine = case.living()?;

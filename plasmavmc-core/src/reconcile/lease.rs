@@ -18,7 +18,7 @@ use super::case::Placed;
 use super::here::{Machine, Observed};
 use super::start::LEAST_LEASE_MS;
 use super::{HostAction, Why};
-use crate::ha::Leasing;
+use crate::failover::ha::Leasing;
 
 /// Stores that the VM is leased, or no longer is.
 pub(super) fn write(placed: &Placed<'_>) -> Option<HostAction> {

@@ -16,10 +16,10 @@ use super::case::Placed;
 use super::here::{Doing, Machine, Observed};
 use super::{Gate, HostAction, Order, Ordered, Why, room};
 use crate::code::Code;
-use crate::conditions;
-use crate::lifecycle::{Verdict, verdict};
 use crate::transaction::Transaction;
 use crate::view::Stored;
+use crate::vms::conditions;
+use crate::vms::lifecycle::{Verdict, verdict};
 
 /// How long after its deadline an order that is being carried out may still report its own outcome.
 const GRACE_MS: u64 = 3000;

@@ -10,9 +10,9 @@ use super::here::{Doing, LaunchFailureKind, Machine, Observed};
 use super::orders::GOES_DOWN_MS;
 use super::start::look_again;
 use super::{HostAction, Why, devices, ends, migrate, room};
-use crate::conditions;
 use crate::transaction::{OPERATIONS_AT_ONCE, Transaction};
 use crate::view::Stored;
+use crate::vms::conditions;
 
 /// How long a guest without an answering agent may take to go down after the order was given up, such as one that
 /// installs updates.

@@ -15,8 +15,8 @@ use plasmavmc_types::{DiskLocation, ObservedState, PauseCause, VmStatus};
 use super::HostAction;
 use super::case::Placed;
 use super::here::{Machine, Observed};
-use crate::conditions;
 use crate::room::Room;
+use crate::vms::conditions;
 
 /// The text of the mark, if the VM should have it.
 pub(super) fn waits(placed: &Placed<'_>, status: &VmStatus, machine: &Machine) -> Option<String> {

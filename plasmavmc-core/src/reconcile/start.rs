@@ -11,9 +11,9 @@ use plasmavmc_types::{AgentHealth, AttemptId, Exit, GuestFacts, ObservedState, V
 use super::case::{Placed, fit};
 use super::here::Observed;
 use super::{HostAction, Why, disks, ends, room};
-use crate::conditions;
-use crate::ha::Leasing;
+use crate::failover::ha::Leasing;
 use crate::stored::Key;
+use crate::vms::conditions;
 
 /// How soon to check again for something that depends on others. Their changes wake this host, but sometimes only time
 /// has to pass.

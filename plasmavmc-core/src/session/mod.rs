@@ -24,7 +24,7 @@ use plasmavmc_types::{
     Session, SessionState, Timings, Usage,
 };
 
-use crate::liveness::{early_ms, heartbeats_without_guard};
+use crate::failover::liveness::{early_ms, heartbeats_without_guard};
 use crate::reconcile::{FREEZE_EARLY_MS, OwnSession};
 use crate::stored::{Entry, Key};
 use crate::terms::{Granted, Terms};

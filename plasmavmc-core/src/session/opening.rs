@@ -30,7 +30,7 @@ use plasmavmc_types::{BootId, Epoch, HeartbeatSequence, HostId, InstanceNonce, S
 use crate::reconcile::OwnSession;
 use crate::terms::Terms;
 use crate::view::{ClusterView, Stored, VmView};
-use crate::visible::runs_nowhere;
+use crate::vms::visible::runs_nowhere;
 
 /// What is stored about a host when it looks for its session.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -20,13 +20,13 @@ use plasmavmc_types::{
 };
 
 use crate::code::Code;
-use crate::lifecycle::{Rejection, refusal, refuse_deleted};
 use crate::problem::{BySubject, LONG_MS, Problem};
 use crate::replicas::{Known, record};
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, Stored, VmView};
-use crate::visible::is_off;
+use crate::vms::lifecycle::{Rejection, refusal, refuse_deleted};
+use crate::vms::visible::is_off;
 
 /// Every layer makes some reads slower.
 pub const MAX_SNAPSHOTS: usize = 16;

@@ -8,8 +8,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use plasmavmc_core::volumes::unused_images;
-use plasmavmc_kvm::image::backing_name;
+use plasmavmc_core::vms::volumes::unused_images;
+use plasmavmc_kvm::images::backing_name;
 use plasmavmc_storage::import::remove_leftovers;
 use plasmavmc_store::failpoint;
 use plasmavmc_types::ShortName;

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use plasmavmc_kvm::image::protect;
+use plasmavmc_kvm::images::protect;
 use plasmavmc_proto::node::{FetchImageRequest, FetchImageResponse};
 use plasmavmc_store::chain::chain;
 use plasmavmc_store::{failpoint, peers, task};

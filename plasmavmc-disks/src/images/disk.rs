@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use plasmavmc_core::originals::Original;
+use plasmavmc_core::images::Original;
 use plasmavmc_core::snapshots::image_job_of;
 use plasmavmc_kvm::argv::Placed;
-use plasmavmc_kvm::image::QemuImg;
+use plasmavmc_kvm::images::QemuImg;
 use plasmavmc_storage::import::{Pool, flatten};
 use plasmavmc_store::Running;
 use plasmavmc_types::VmId;

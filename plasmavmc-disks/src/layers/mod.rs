@@ -27,17 +27,17 @@ use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use plasmavmc_core::lifecycle::Rejection;
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::vms::lifecycle::Rejection;
 use plasmavmc_kvm::argv::{Layer, Placed};
-use plasmavmc_kvm::image::{ImageError, layers};
+use plasmavmc_kvm::images::{ImageError, layers};
 use plasmavmc_kvm::layers::{LayerError, on_disk};
 use plasmavmc_kvm::machine::MachineError;
 use plasmavmc_kvm::qmp::{ConnectError, QmpError};
 use plasmavmc_kvm::refused::Refused;
 use plasmavmc_kvm::telemetry::Counters;
 use plasmavmc_storage::content::Programs;
-use plasmavmc_storage::replica::{ReplicaError, StorageDaemon};
+use plasmavmc_storage::replicas::{ReplicaError, StorageDaemon};
 use plasmavmc_types::{Disk, HostId, PoolName, VmId, VmSpec};
 use rustls::ClientConfig;
 

@@ -12,8 +12,8 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use plasmavmc_kvm::image::layers;
-use plasmavmc_kvm::image::layers::{LAYER, NEXT};
+use plasmavmc_kvm::images::layers;
+use plasmavmc_kvm::images::layers::{LAYER, NEXT};
 use plasmavmc_types::VmId;
 
 pub const REPLACED: &str = ".replaced-";

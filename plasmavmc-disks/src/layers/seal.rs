@@ -10,15 +10,15 @@ use plasmavmc_core::replicas::Known;
 use plasmavmc_core::snapshots;
 use plasmavmc_core::snapshots::AtHome;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::visible::is_off;
+use plasmavmc_core::vms::visible::is_off;
 use plasmavmc_kvm::argv::Layer;
-use plasmavmc_kvm::image::size_for_people;
+use plasmavmc_kvm::images::size_for_people;
 use plasmavmc_kvm::layers::{Chain, on_disk, seal_closed, switch};
 use plasmavmc_kvm::machine::{Machine, Phase};
 use plasmavmc_kvm::qmp::Qmp;
 use plasmavmc_proto::node::SealReplicaRequest;
 use plasmavmc_storage::content::Reader;
-use plasmavmc_storage::replica;
+use plasmavmc_storage::replicas;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{peers, task};
 use plasmavmc_types::{Address, Consistency, CopiesEpoch, Disk, HostId, OperationId, VmId, VmSpec};
@@ -255,13 +255,13 @@ impl Disks {
         disk: &Disk,
     ) -> Result<Option<Chain>, DisksError> {
         let volume = place.volume(disk)?;
-        let opened = on_disk(replica::opened).await?;
+        let opened = on_disk(replicas::opened).await?;
         let Some(notes) =
             notes_of(self.context.pools(), vm, spec).filter(|_| opened.iter().any(|it| it.path == volume))
         else {
             return Ok(None);
         };
-        let (qmp, disk) = (replica::monitor(&notes, disk).await?, disk.clone());
+        let (qmp, disk) = (replicas::monitor(&notes, disk).await?, disk.clone());
         Ok(Some(Chain { qmp, disk, volume }))
     }
 
@@ -322,7 +322,7 @@ impl Disks {
 /// Seals one disk that a program has open.
 pub(super) async fn seal_one(
     chain: &Chain,
-    qemu_img: &plasmavmc_kvm::image::QemuImg,
+    qemu_img: &plasmavmc_kvm::images::QemuImg,
     tag: &str,
 ) -> Result<(), DisksError> {
     let prepared = chain.prepare(qemu_img, tag).await?;

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plasmavmc_kvm::argv::Placed;
-use plasmavmc_kvm::image::layers::{LAYER, OVERLAY};
-use plasmavmc_kvm::image::{QemuImg, backing_name, layers, size_for_people};
+use plasmavmc_kvm::images::layers::{LAYER, OVERLAY};
+use plasmavmc_kvm::images::{QemuImg, backing_name, layers, size_for_people};
 use plasmavmc_kvm::layers::on_disk;
 use plasmavmc_proto::node::{LayerPiece, LayersRequest};
 use plasmavmc_store::chain::chain;

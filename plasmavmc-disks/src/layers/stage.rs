@@ -16,8 +16,8 @@ use std::{fs, io};
 
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::{room, snapshots};
-use plasmavmc_kvm::image::layers::NEXT;
-use plasmavmc_kvm::image::{layers, size_for_people};
+use plasmavmc_kvm::images::layers::NEXT;
+use plasmavmc_kvm::images::{layers, size_for_people};
 use plasmavmc_kvm::layers::on_disk;
 use plasmavmc_storage::content::Writer;
 use plasmavmc_store::chain::chain;

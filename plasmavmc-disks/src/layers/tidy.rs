@@ -12,7 +12,7 @@ use plasmavmc_core::snapshots;
 use plasmavmc_core::snapshots::Tidy;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::argv::Layer;
-use plasmavmc_kvm::image::layers;
+use plasmavmc_kvm::images::layers;
 use plasmavmc_kvm::layers::{Chain, on_disk};
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_store::chain::chain;

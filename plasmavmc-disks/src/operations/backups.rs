@@ -7,7 +7,7 @@ use plasmavmc_api::backups::service::{SHORT_ID, edit_state};
 use plasmavmc_api::backups::{mib, refused, settings, targets};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::{backups, snapshots};
-use plasmavmc_storage::backup::{Frame, NewBackup, Request as Ask, Worker};
+use plasmavmc_storage::backups::{Frame, NewBackup, Request as Ask, Worker};
 use plasmavmc_storage::content::{Reader, is_zero};
 use plasmavmc_types::{Backup, BackupState, LastBackup, ShortName, VmId};
 use tokio::time::{Instant, sleep_until, timeout};

@@ -22,7 +22,7 @@ use plasmavmc_core::code::Code;
 use plasmavmc_core::operations::interrupted;
 use plasmavmc_core::snapshots::{expire_replaced, left_off};
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_storage::backup::BackupError;
+use plasmavmc_storage::backups::BackupError;
 use plasmavmc_store::clock::{utc_offset_s, wall_ms};
 use plasmavmc_store::{Running, Transaction, new_operation_id};
 use plasmavmc_types::{DiskWork, OperationId, OperationKind, RepositoryWork, Role, Task, VmId};

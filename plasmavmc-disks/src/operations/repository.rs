@@ -3,7 +3,7 @@
 use plasmavmc_api::ApiError;
 use plasmavmc_api::backups::targets::repository;
 use plasmavmc_core::backups;
-use plasmavmc_storage::backup::{Request, Worker};
+use plasmavmc_storage::backups::{Request, Worker};
 use plasmavmc_store::Transaction;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_types::{BackupTarget, RepositoryWork, ShortName};

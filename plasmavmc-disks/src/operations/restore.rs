@@ -9,12 +9,13 @@ use plasmavmc_api::backups::service::{SHORT_ID, edit_state};
 use plasmavmc_api::backups::{refused, settings, targets};
 use plasmavmc_api::vms::act::Order;
 use plasmavmc_api::{ApiError, Backend};
+use plasmavmc_core::backups::restored;
+use plasmavmc_core::backups::restored::{Predecessor, Purpose};
 use plasmavmc_core::code::Code;
-use plasmavmc_core::restored::{Predecessor, Purpose};
+use plasmavmc_core::snapshots;
 use plasmavmc_core::snapshots::AtHome;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::{restored, snapshots};
-use plasmavmc_storage::backup::{BackupError, Frame, Request, Worker};
+use plasmavmc_storage::backups::{BackupError, Frame, Request, Worker};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::task;
 use plasmavmc_types::{

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use plasmavmc_kvm::argv::{Medium, PlacedImage};
-use plasmavmc_kvm::image::layers;
+use plasmavmc_kvm::images::layers;
 use plasmavmc_kvm::refused::{Reason, Refused};
 use plasmavmc_store::chain::chain;
 use plasmavmc_types::{DiskLocation, PoolId, PoolName, PoolPlace, VmId, VmSpec, Volume};

@@ -18,11 +18,11 @@ use plasmavmc_core::replicas::Known;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::{room, snapshots};
 use plasmavmc_kvm::argv::Placed;
-use plasmavmc_kvm::copies::ReplicaName;
-use plasmavmc_kvm::image::layers;
+use plasmavmc_kvm::images::layers;
+use plasmavmc_kvm::replicas::ReplicaName;
 use plasmavmc_proto::node::OpenReplicaResponse;
-use plasmavmc_storage::replica;
-use plasmavmc_storage::replica::{Opening, StallWatch, StorageDaemon};
+use plasmavmc_storage::replicas;
+use plasmavmc_storage::replicas::{Opening, StallWatch, StorageDaemon};
 use plasmavmc_types::{CopiesEpoch, HostId, PoolName, VmId, VmSpec, Volume};
 use serde::{Deserialize, Serialize};
 use tokio::time::{MissedTickBehavior, interval};
@@ -175,7 +175,7 @@ impl Files {
         self.on_disk(|files| Ok(files.paths.iter().try_for_each(|path| layers::remove_all(path))?))
             .await?;
         for disk in &disks {
-            let created = replica::create(&context.qemu_img, disk, &self.placed).await;
+            let created = replicas::create(&context.qemu_img, disk, &self.placed).await;
             created.map_err(StorageError::from)?;
         }
         let owner = self.parts.cache.read(|view| {
@@ -208,7 +208,7 @@ impl Files {
         let _turn = self.parts.context.turns.take(self.vm).await;
         for path in &self.paths {
             if tokio::fs::try_exists(path).await? {
-                let aside = replica::put_aside(path).await?;
+                let aside = replicas::put_aside(path).await?;
                 tracing::warn!(file = %aside.display(), "moved a disk aside: it might contain data that the VM no longer has");
             }
         }
@@ -281,7 +281,7 @@ impl Files {
         let answer = async |message| request.answers.send(Ok(message)).await.map_err(|_| gone());
         let disks = request.disks(&self.spec);
         for disk in &disks {
-            replica::grow(&self.parts.context.qemu_img, disk, &self.placed).await?;
+            replicas::grow(&self.parts.context.qemu_img, disk, &self.placed).await?;
         }
         for disk in disks.iter().filter(|_| request.compare) {
             let digests = tokio::select! {
@@ -324,7 +324,7 @@ fn unless_gone(removed: io::Result<()>) -> io::Result<()> {
 
 /// The files of replicas in the pools of this host that a program has open: their VM, and the number of the export.
 pub(super) async fn exports(parts: &Parts) -> Result<Vec<(VmId, CopiesEpoch, PathBuf)>, KeeperError> {
-    let opened = on_disk(|| Ok(replica::opened()?)).await?;
+    let opened = on_disk(|| Ok(replicas::opened()?)).await?;
     let ours = opened.into_iter().filter_map(|opened| {
         let mut pools = parts.context.pools().places();
         let (pool, _) = pools.find(|(_, place)| opened.path.parent() == Some(&place.directory))?;
@@ -370,7 +370,7 @@ pub(super) async fn watch_for_stalls(parts: Arc<Parts>) {
 pub(super) async fn close_all(parts: &Parts, is_meant: impl Fn(VmId) -> bool) -> Result<(), KeeperError> {
     for (vm, _, path) in exports(parts).await? {
         if is_meant(vm) {
-            replica::close(&path).await?;
+            replicas::close(&path).await?;
         }
     }
     Ok(())

@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use plasmavmc_core::replicas::Known;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_kvm::copies::{Copies, Replica, ReplicaKey, ReplicaName};
+use plasmavmc_kvm::replicas::{Copies, Replica, ReplicaKey, ReplicaName};
 use plasmavmc_proto::node::{ListeningRequest, OpenReplicaRequest};
-use plasmavmc_storage::replica::{Digests, digests};
+use plasmavmc_storage::replicas::{Digests, digests};
 use plasmavmc_store::peers;
 use plasmavmc_types::{Address, CopiesEpoch, Copy, HostId, ShortName, VmId, VmSpec};
 use tokio::time::timeout;

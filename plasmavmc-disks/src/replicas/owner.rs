@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use plasmavmc_core::replicas::owner::{Action, Guest, JoinStep};
 use plasmavmc_core::replicas::{Known, owner, record};
-use plasmavmc_kvm::copies::{Copies, CopiesError, ReplicaName};
 use plasmavmc_kvm::machine::{Machine, MachineError, MachineState, Phase, Plug};
 use plasmavmc_kvm::qmp::QmpError;
+use plasmavmc_kvm::replicas::{Copies, CopiesError, ReplicaName};
 use plasmavmc_store::chain::chain;
 use plasmavmc_store::clock::boottime_ms;
 use plasmavmc_store::task;

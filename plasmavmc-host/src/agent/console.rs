@@ -13,7 +13,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use plasmavmc_disks::context::Machines;
 use plasmavmc_kvm::channel::{SendError, SocketError, Watched, Watcher};
-use plasmavmc_kvm::guest::Health;
+use plasmavmc_kvm::guests::Health;
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::telemetry::Telemetry;
 use plasmavmc_store::task;

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use plasmavmc_kvm::guest::{InstallError, Installed, install};
+use plasmavmc_kvm::guests::{InstallError, Installed, install};
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_store::chain::chain;
 use plasmavmc_types::VmId;

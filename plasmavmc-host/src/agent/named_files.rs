@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use plasmavmc_core::opened;
+use plasmavmc_core::vms::opened;
 use plasmavmc_store::Cache;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;

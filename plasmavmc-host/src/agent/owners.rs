@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use plasmavmc_core::{opened, volumes};
+use plasmavmc_core::vms::{opened, volumes};
 use plasmavmc_kvm::argv::Placed;
 use plasmavmc_kvm::refused::{Reason, Refused};
 use plasmavmc_types::{Disk, DiskFormat, DiskLocation, VmId, VmSpec};

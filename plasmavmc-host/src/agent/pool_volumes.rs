@@ -11,7 +11,7 @@ use futures::future::join_all;
 use plasmavmc_disks::pools::identity::PoolError;
 use plasmavmc_disks::pools::storage::{Place, Silence, Storage};
 use plasmavmc_disks::pools::{Pools, remove_all};
-use plasmavmc_kvm::image::{check_unused, layers, size_for_people};
+use plasmavmc_kvm::images::{check_unused, layers, size_for_people};
 use plasmavmc_kvm::refused::Refused;
 use plasmavmc_types::{PoolName, VmId, Volume};
 use tokio::sync::mpsc;

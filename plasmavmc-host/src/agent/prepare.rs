@@ -25,7 +25,7 @@ use plasmavmc_disks::pools::storage::{Silence, Storage};
 use plasmavmc_disks::turns::Turns;
 use plasmavmc_guard::wire::Lease;
 use plasmavmc_kvm::argv::{HostFacts, Incoming, Placed, PlacedImage, UefiFirmwares, cpu_model};
-use plasmavmc_kvm::image::{ImageError, QemuImg};
+use plasmavmc_kvm::images::{ImageError, QemuImg};
 use plasmavmc_kvm::machine::{Host, MachineError, StartPlan, is_refusal};
 use plasmavmc_kvm::preflight::{HostFiles, Programs};
 use plasmavmc_kvm::refused::{Reason, Refused};

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use plasmavmc_disks::context::tpm_state_name;
-use plasmavmc_kvm::image::ImageError;
+use plasmavmc_kvm::images::ImageError;
 use plasmavmc_kvm::refused::{Reason, Refused};
 use plasmavmc_kvm::tpm::Tpm;
 use plasmavmc_types::VmId;

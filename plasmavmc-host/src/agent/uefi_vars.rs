@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use plasmavmc_kvm::image::{ImageError, UefiVars, keep_uefi_vars};
+use plasmavmc_kvm::images::{ImageError, UefiVars, keep_uefi_vars};
 use plasmavmc_kvm::refused::{Reason, Refused};
 use plasmavmc_types::{Firmware, VmId, Volume};
 

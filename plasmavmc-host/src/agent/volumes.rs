@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use plasmavmc_kvm::argv::{Medium, Placed};
-use plasmavmc_kvm::image::{ImageError, VerifiedDisk, protect};
+use plasmavmc_kvm::images::{ImageError, VerifiedDisk, protect};
 use plasmavmc_kvm::machine::MachineError;
 use plasmavmc_kvm::refused::{Reason, Refused};
 use plasmavmc_store::failpoint;

@@ -11,8 +11,8 @@ use plasmavmc_api::connect::{Output, PIECE_BYTES, QUEUE, TAKEN_WITHIN, Target, f
 use plasmavmc_api::console::no_connection;
 use plasmavmc_api::error::ApiError;
 use plasmavmc_api::shares::Share;
-use plasmavmc_core::ready::shares_its_card;
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::vms::ready::shares_its_card;
 use plasmavmc_proto::api::{ConnectRequest, ConnectResponse};
 use plasmavmc_store::chain::chain;
 use plasmavmc_store::task;

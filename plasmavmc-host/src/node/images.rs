@@ -9,8 +9,8 @@ use plasmavmc_api::images::{
     Expected, USUAL_POOL, host_with, is_from_elsewhere, new_name, refuse_file_name, refuse_replacing,
 };
 use plasmavmc_api::operations;
-use plasmavmc_core::lifecycle::Rejection;
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::vms::lifecycle::Rejection;
 use plasmavmc_disks::images::{Download, Images, Pull, PullError, Source};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::{CreateImageRequest, ImageFormat, ImportImageRequest, ImportedFile, PullImageRequest};

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use plasmavmc_identity::Keyring;
 use plasmavmc_proto::api;
-use plasmavmc_storage::backup::{Request, Worker};
+use plasmavmc_storage::backups::{Request, Worker};
 use plasmavmc_types::{Backup, PoolName, Repository, Role, Saved, VmId};
 use tonic::Streaming;
 

@@ -2,7 +2,7 @@
 
 use plasmavmc_api::error::ApiError;
 use plasmavmc_api::volumes::{check_free, named, not_found, stays};
-use plasmavmc_core::volumes::is_gone;
+use plasmavmc_core::vms::volumes::is_gone;
 use plasmavmc_kvm::machine::Phase;
 use plasmavmc_proto::api::{DeleteVolumeRequest, ListVolumesRequest, ListVolumesResponse, PoolVolume};
 use plasmavmc_store::chain::chain;

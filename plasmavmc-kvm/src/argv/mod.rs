@@ -90,7 +90,7 @@ pub struct Placed {
     /// The descriptor that QEMU inherits for its TPM.
     #[serde(default)]
     pub tpm: Option<i32>,
-    /// Whether replicas of the disks can join and leave while the VM runs: see [`crate::copies`].
+    /// Whether replicas of the disks can join and leave while the VM runs: see [`crate::replicas`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub copies: bool,
     /// Set if QEMU waits for the memory of a VM that migrates here.

@@ -17,9 +17,9 @@ use super::handle::{Done, Machine, Work};
 use super::hands::query_status;
 use super::task::{Monitor, Task};
 use super::{Action, NotNow, Phase, patience};
-use crate::copies::key::create;
 use crate::file;
 use crate::qmp::{Events, Qmp};
+use crate::replicas::key::create;
 
 /// A guest first writes out all that it has cached.
 const FREEZE: Duration = Duration::from_secs(30);

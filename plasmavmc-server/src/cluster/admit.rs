@@ -10,9 +10,10 @@
 use chainfire::proto::StatusResponse;
 use chainfire::service::ClusterService as MemberService;
 use chainfire::wire::CallKind;
-use plasmavmc_api::{ApiError, ClusterError, Member, authority};
+use plasmavmc_api::access::authority;
+use plasmavmc_api::{ApiError, ClusterError, Member};
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::visible::is_unconfirmed;
+use plasmavmc_core::vms::visible::is_unconfirmed;
 use plasmavmc_proto::api::{AdmitRequest, AdmitResponse};
 use plasmavmc_store::{TheCluster, Transaction};
 use plasmavmc_types::{Address, Checks, HostId, HostName, HostRecord};

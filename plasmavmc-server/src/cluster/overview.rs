@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use plasmavmc_api::show::Showing;
 use plasmavmc_api::vms::service::hide_user_data;
 use plasmavmc_api::{ApiError, Backend, Member, hosts, operations, telemetry};
-use plasmavmc_core::scope::Scope;
+use plasmavmc_core::access::scope::Scope;
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::{ClusterStatus, ListOperationsRequest, ListOperationsResponse, Overview, VmUsages};
 use plasmavmc_store::{Changes, Key, task};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use chainfire::kv::{Kv, KvError};
 use plasmavmc_api::ApiError;
-use plasmavmc_core::subnets::free_private;
+use plasmavmc_core::admission::subnets::free_private;
 use plasmavmc_core::view::{ClusterView, Stored};
 use plasmavmc_store::{ClusterConfig, Key, TheCluster, Transaction, WriteError, commit, row};
 use plasmavmc_types::{BridgeName, HostRecord, Invalid, Lan, Network, NetworkKind, ShortName};

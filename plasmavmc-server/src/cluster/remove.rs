@@ -6,8 +6,8 @@
 use chainfire::service::ClusterService as MemberService;
 use plasmavmc_api::{ApiError, ClusterError, Member, find_host};
 use plasmavmc_core::view::{ClusterView, Heard, Stored};
-use plasmavmc_core::visible;
-use plasmavmc_core::visible::HostState;
+use plasmavmc_core::vms::visible;
+use plasmavmc_core::vms::visible::HostState;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Key, Transaction, commit};
 use plasmavmc_types::{Decision, HostId, HostRecord, Session};

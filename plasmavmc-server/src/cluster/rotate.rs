@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use plasmavmc_api::{ApiError, ClusterError, Member};
-use plasmavmc_core::rekey;
-use plasmavmc_core::rekey::{Act, Held};
+use plasmavmc_core::access::rekey;
+use plasmavmc_core::access::rekey::{Act, Held};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_identity::Authority;
 use plasmavmc_proto::node::AuthorityRequest;

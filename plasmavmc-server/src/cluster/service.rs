@@ -9,7 +9,7 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use plasmavmc_api::caller::{Caller, OnlyRead, scope_of};
 use plasmavmc_api::{ApiError, Member, MembershipWatch, member_of};
-use plasmavmc_core::scope::Scope;
+use plasmavmc_core::access::scope::Scope;
 use plasmavmc_identity::Invitation;
 use plasmavmc_proto::api::cluster_service_server::ClusterService as Calls;
 use plasmavmc_proto::api::{

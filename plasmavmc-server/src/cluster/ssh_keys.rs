@@ -1,7 +1,7 @@
 //! The SSH keys that new VMs get if none are given for them.
 
 use plasmavmc_api::{ApiError, Backend};
-use plasmavmc_core::lifecycle::Rejection;
+use plasmavmc_core::vms::lifecycle::Rejection;
 use plasmavmc_proto::api::SetSshKeysRequest;
 use plasmavmc_store::{ClusterConfig, Key, Transaction};
 use plasmavmc_types::{Checks, CloudInit, Invalid, Role, SshKey};

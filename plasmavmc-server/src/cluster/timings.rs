@@ -10,7 +10,7 @@ use chainfire::node::Node;
 use plasmavmc_api::{ApiError, Backend, ClusterError};
 use plasmavmc_core::terms;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::visible::seconds;
+use plasmavmc_core::vms::visible::seconds;
 use plasmavmc_proto::api::{ClusterTimings, HostTimings, SetTimingsRequest, SetTimingsResponse};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Cache, ClusterConfig, Key, Transaction};

@@ -3,7 +3,8 @@
 //!
 //! Must never: store, log or show a secret after it was handed out.
 
-use plasmavmc_api::{ApiError, Member, TokenError, authority};
+use plasmavmc_api::access::authority;
+use plasmavmc_api::{ApiError, Member, TokenError};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_identity::{Invitation, Secret};
 use plasmavmc_store::clock::wall_ms;

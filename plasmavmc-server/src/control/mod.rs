@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chainfire::kv::{Consistency, Kv};
-use plasmavmc_core::liveness::gap_ms;
+use plasmavmc_core::failover::liveness::gap_ms;
 use plasmavmc_types::HostId;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;

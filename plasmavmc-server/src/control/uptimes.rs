@@ -1,4 +1,4 @@
-//! While this server leads, asks the other members since when they have been listening: [`plasmavmc_core::uptimes`].
+//! While this server leads, asks the other members since when they have been listening: [`plasmavmc_core::failover::uptimes`].
 //!
 //! ```text
 //!   idle -- leadership --> every heartbeat, while a host in session was not heard here: ask all, store the answers
@@ -16,7 +16,7 @@ use async_trait::async_trait;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use plasmavmc_core::uptimes::{Uptimes, are_wanted};
+use plasmavmc_core::failover::uptimes::{Uptimes, are_wanted};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_store::Cache;
 use plasmavmc_store::clock::millis;

@@ -26,7 +26,7 @@ use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
 use plasmavmc_api::caller::Identity;
 use plasmavmc_api::{ApiError, Backend, MembershipWatch, member_of};
-use plasmavmc_core::scope::Scope;
+use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_identity::{Secret, host_of};
 use plasmavmc_store::User;

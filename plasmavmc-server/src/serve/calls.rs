@@ -15,7 +15,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use plasmavmc_api::caller::{Identity, OnlyRead};
 use plasmavmc_api::shares::Stock;
 use plasmavmc_api::{ApiError, BrowserError, MembershipWatch, member_of};
-use plasmavmc_core::lifecycle::Rejection;
+use plasmavmc_core::vms::lifecycle::Rejection;
 use plasmavmc_proto::convert::code::code_name;
 use plasmavmc_types::Role;
 use tokio::time::Instant;

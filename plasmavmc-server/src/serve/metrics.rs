@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use plasmavmc_core::view::{ClusterView, Heard};
-use plasmavmc_core::visible;
+use plasmavmc_core::vms::visible;
 use plasmavmc_types::{OperationState, VmState};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode;

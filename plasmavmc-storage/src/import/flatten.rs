@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::sync::atomic::AtomicU64;
 
-use plasmavmc_kvm::image::Content;
+use plasmavmc_kvm::images::Content;
 use plasmavmc_types::Progress;
 use tokio::process::Command;
 use tokio::time::timeout;

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::process::Command;
 
 use plasmavmc_kvm::argv::{Medium, Placed, PlacedImage};
-use plasmavmc_kvm::image::{QemuImg, layers};
+use plasmavmc_kvm::images::{QemuImg, layers};
 use plasmavmc_kvm::layers::{Chain, seal_closed, switch};
-use plasmavmc_storage::replica::StorageDaemon;
+use plasmavmc_storage::replicas::StorageDaemon;
 use plasmavmc_types::{Disk, DiskCache, DiskFormat, DiskLocation};
 
 fn tag(number: u8) -> String {

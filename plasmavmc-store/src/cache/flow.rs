@@ -9,7 +9,7 @@
 //! arrived.
 
 use chainfire::kv::Revision;
-use plasmavmc_core::liveness::gap_ms;
+use plasmavmc_core::failover::liveness::gap_ms;
 use plasmavmc_core::view::Contact;
 use plasmavmc_types::Timings;
 use tokio::time::Instant;

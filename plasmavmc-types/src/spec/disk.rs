@@ -7,7 +7,7 @@ use std::path::{Component, Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::DiskSerial;
-use crate::image::ImageDigest;
+use crate::images::ImageDigest;
 use crate::invalid::Checks;
 use crate::{ImageName, PoolName, ShortName, VmId};
 

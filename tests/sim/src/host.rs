@@ -7,17 +7,17 @@
 //! ```
 //! Must never happen: a QEMU that reports a false state.
 
-use crate::replicas::{Keeper, StartApproval, Storage};
 use std::collections::{BTreeMap, BTreeSet};
 
+use plasmavmc_core::failover::uptimes::Uptimes;
 use plasmavmc_core::reconcile::{Doing, Holding, LaunchFailure, Local, Observed, Outcome, Sending};
 use plasmavmc_core::session::{HostSession, Rights, Step};
-use plasmavmc_core::uptimes::Uptimes;
+use plasmavmc_guard::deadman::Deadman;
 use plasmavmc_types::{
     AttemptId, BootId, Epoch, Exit, HostId, Incarnation, InstanceNonce, OperationId, PauseCause, VmId, Volume,
 };
 
-use plasmavmc_guard::deadman::Deadman;
+use crate::replicas::{Keeper, StartApproval, Storage};
 
 /// A clock with its own rate and offset.
 #[derive(Debug, Clone, Copy)]

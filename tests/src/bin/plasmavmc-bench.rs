@@ -2,12 +2,11 @@
 
 use anyhow::{Result, bail};
 use clap::{Parser, Subcommand};
-use plasmavmc_tests::cluster::environment::bench as bench_apply;
-use plasmavmc_tests::cluster::ha::failover;
-use plasmavmc_tests::cluster::ha::layers::bench as bench_backup;
-use plasmavmc_tests::cluster::ha::migration::bench as bench_move;
-use plasmavmc_tests::cluster::page;
-use plasmavmc_tests::{bench_cluster, bench_disk, bench_guest, bench_image};
+use plasmavmc_tests::bench::{failover, guests, images, replicas, vms};
+use plasmavmc_tests::environments::bench as bench_apply;
+use plasmavmc_tests::migration::bench as bench_move;
+use plasmavmc_tests::page;
+use plasmavmc_tests::snapshots::bench as bench_backup;
 use serde::Serialize;
 
 #[derive(Debug, Parser)]
@@ -20,7 +19,7 @@ struct Arguments {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// VMs of a cluster compared with libvirt, and with a bare loop of QEMUs.
-    Cluster(bench_cluster::Options),
+    Cluster(vms::Options),
     /// A host loses its power: how soon its VMs run elsewhere.
     Failover(failover::Options),
     /// How long a guest pauses in a live migration, compared with libvirt.
@@ -28,13 +27,13 @@ enum Command {
     /// What the web page costs a browser and a server, beside 500 VMs.
     Page,
     /// What a replica costs the writes to a disk.
-    Disk(bench_disk::Options),
+    Disk(replicas::Options),
     /// A full backup and an incremental one, and what they cost the guest.
     Backup(bench_backup::Options),
     /// Importing images, cloning them and booting them, compared with the same by hand.
-    Image(bench_image::Options),
+    Image(images::Options),
     /// What plasmavmc-agent costs in a guest, and 500 guests on their host.
-    Guest(bench_guest::Options),
+    Guest(guests::Options),
     /// `plasmavmc apply` of 500 objects that are as declared.
     Apply(bench_apply::Options),
 }
@@ -45,10 +44,10 @@ fn main() -> Result<()> {
         Command::Failover(options) => print(failover::run(&options)),
         Command::Move(options) => print(bench_move::run(&options)),
         Command::Page => page::drive("tests/bench.mjs"),
-        Command::Disk(options) => print(on_one_thread(bench_disk::run(&options))),
+        Command::Disk(options) => print(on_one_thread(replicas::run(&options))),
         Command::Backup(options) => print(bench_backup::run(&options)),
-        Command::Image(options) => print(bench_image::run(&options)),
-        Command::Guest(options) => print(on_one_thread(bench_guest::run(&options))),
+        Command::Image(options) => print(images::run(&options)),
+        Command::Guest(options) => print(on_one_thread(guests::run(&options))),
         Command::Apply(options) => print(bench_apply::run(&options)),
     }
 }
@@ -59,9 +58,9 @@ fn print(figures: Result<impl Serialize>) -> Result<()> {
 }
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
-async fn run_cluster(options: &bench_cluster::Options) -> Result<impl Serialize> {
+async fn run_cluster(options: &vms::Options) -> Result<impl Serialize> {
     tokio::select! {
-        figures = bench_cluster::run(options) => figures,
+        figures = vms::run(options) => figures,
         // Returning from here lets the cleanup run.
         _ = tokio::signal::ctrl_c() => bail!("interrupted"),
     }

@@ -7,10 +7,13 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::{Parser, Subcommand};
-use plasmavmc_tests::channel_torture as channel;
-use plasmavmc_tests::cluster::{self, Failpoints, comeback, crowd, environment, ha, life, race, tls};
-use plasmavmc_tests::hosts::{DiskPlan, Lab, LabPlan, Program};
-use plasmavmc_tests::torture::{adopt, corrupt, debian, follower, kv, patch};
+use plasmavmc_tests::guests::{channel, debian, patch};
+use plasmavmc_tests::lab::cluster;
+use plasmavmc_tests::lab::hosts::{DiskPlan, Lab, LabPlan, Program};
+use plasmavmc_tests::operations::{self, Failpoints};
+use plasmavmc_tests::store::{corrupt, follower, kv};
+use plasmavmc_tests::vms::{adopt, comeback, life, race};
+use plasmavmc_tests::{access, environments, failover, networks};
 use serde::Serialize;
 
 #[derive(Parser)]
@@ -37,19 +40,19 @@ enum Command {
     /// A server that dies at every step of its work.
     Failpoints(Failpoints),
     /// Hosts that die, are cut off and return, at random. No VM may run twice, and all must run again.
-    Ha(ha::torture::Options),
+    Ha(failover::torture::Options),
     /// Guests with replicated disks, under faults of both copies. No acknowledged write may get lost.
-    Disks(ha::replicas::torture::Options),
+    Disks(plasmavmc_tests::replicas::torture::Options),
     /// A fault in each snapshot, merge, revert, backup and restore. Every point must be one that the guest lived through.
-    Layers(ha::layers::torture::Options),
+    Layers(plasmavmc_tests::snapshots::torture::Options),
     /// Live migrations with shared, replicated and local disks, first in a row, then with a fault in each.
-    Migrate(ha::migration::torture::Options),
+    Migrate(plasmavmc_tests::migration::torture::Options),
     /// Empties a host with busy guests, and measures their pauses.
-    Drain(ha::migration::drain::Options),
+    Drain(plasmavmc_tests::migration::drain::Options),
     /// Killed servers and QEMUs: how soon the reported state is correct again.
     Comeback(comeback::Options),
     /// Hundreds of VMs in one private network on one host.
-    Crowd(crowd::Options),
+    Crowd(networks::Options),
     /// Restarts and reboots, also of guests that misbehave, and while the server is killed.
     Life(life::Options),
     /// What needs a Debian guest: its journal after a kill and after a stop, its health, and VLANs.
@@ -57,11 +60,11 @@ enum Command {
     /// Updates of Debian guests: one fails, and the server is killed meanwhile.
     Patch(patch::Options),
     /// One file is applied again and again, while the client, a server or a host dies.
-    Apply(environment::torture::Options),
+    Apply(environments::torture::Options),
     /// The examples of the documentation, with Debian guests that install their packages and containers.
-    Examples(environment::examples::Options),
+    Examples(environments::examples::Options),
     /// The key of the cluster is replaced again and again, while hosts fail and everybody calls.
-    Tls(tls::Options),
+    Tls(access::Options),
     #[command(hide = true)]
     VmOwner(adopt::At),
     #[command(hide = true)]
@@ -88,33 +91,35 @@ fn main() -> ExitCode {
         }
         Command::Api(options) => block_on(race::run(&options)).and_then(|report| print(&report, report.is_success())),
         Command::Failpoints(options) => run_failpoints(&options),
-        Command::Ha(options) => ha::torture::run(&options).and_then(|report| print(&report, report.is_success())),
+        Command::Ha(options) => failover::torture::run(&options).and_then(|report| print(&report, report.is_success())),
         Command::Disks(options) => {
-            ha::replicas::torture::run(&options).and_then(|report| print(&report, report.is_success()))
+            plasmavmc_tests::replicas::torture::run(&options).and_then(|report| print(&report, report.is_success()))
         }
         Command::Layers(options) => {
-            ha::layers::torture::run(&options).and_then(|report| print(&report, report.is_success()))
+            plasmavmc_tests::snapshots::torture::run(&options).and_then(|report| print(&report, report.is_success()))
         }
         Command::Migrate(options) => {
-            ha::migration::torture::run(&options).and_then(|report| print(&report, report.is_success()))
+            plasmavmc_tests::migration::torture::run(&options).and_then(|report| print(&report, report.is_success()))
         }
-        Command::Drain(options) => ha::migration::drain::run(&options).and_then(|report| print(&report, true)),
+        Command::Drain(options) => {
+            plasmavmc_tests::migration::drain::run(&options).and_then(|report| print(&report, true))
+        }
         Command::Comeback(options) => {
             block_on(comeback::run(&options)).and_then(|report| print(&report, report.is_success()))
         }
-        Command::Crowd(options) => crowd::run(&options).and_then(|report| print(&report, report.is_success())),
+        Command::Crowd(options) => networks::run(&options).and_then(|report| print(&report, report.is_success())),
         Command::Life(options) => block_on(life::run(&options)).and_then(|report| print(&report, report.is_success())),
         Command::Debian(options) => {
             block_on(debian::run(&options)).and_then(|report| print(&report, report.is_success()))
         }
         Command::Patch(options) => patch::run(&options).and_then(|report| print(&report, report.is_success())),
         Command::Apply(options) => {
-            environment::torture::run(&options).and_then(|report| print(&report, report.is_success()))
+            environments::torture::run(&options).and_then(|report| print(&report, report.is_success()))
         }
         Command::Examples(options) => {
-            environment::examples::run(&options).and_then(|report| print(&report, report.is_success()))
+            environments::examples::run(&options).and_then(|report| print(&report, report.is_success()))
         }
-        Command::Tls(options) => tls::run(&options).and_then(|report| print(&report, report.is_success())),
+        Command::Tls(options) => access::run(&options).and_then(|report| print(&report, report.is_success())),
         Command::VmOwner(at) => block_on(adopt::run_owner(&at)).map(|()| true),
         Command::VmHeir(at) => block_on(adopt::run_heir(&at)).map(|()| true),
         Command::Lab { hosts, disk_mib } => hold_lab(hosts, disk_mib).map(|()| true),
@@ -146,9 +151,9 @@ fn run_corrupt(options: &corrupt::Options) -> anyhow::Result<bool> {
 
 /// Those of a single host, and then those that need a cluster.
 fn run_failpoints(options: &Failpoints) -> anyhow::Result<bool> {
-    let mut report = block_on(cluster::run_failpoints(options))?;
+    let mut report = block_on(operations::run(options))?;
     let begun = Instant::now();
-    match cluster::run_together(options) {
+    match operations::run_together(options) {
         Ok(places) => report.cases += places,
         Err(error) => report.violations.push(format!("{error:#}")),
     }

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use chainfire::kv::{Key, Value};
 use hyper_util::rt::TokioIo;
-use plasmavmc_tests::hosts::Lab;
-use plasmavmc_tests::members::{Fleet, MemberClient, MemberEnv};
-use plasmavmc_tests::torture::Sabotage;
-use plasmavmc_tests::trace::{Clock, SystemCall, Tracer, now};
+use plasmavmc_tests::lab::hosts::Lab;
+use plasmavmc_tests::lab::store::{Fleet, MemberClient, MemberEnv};
+use plasmavmc_tests::lab::trace::{Clock, SystemCall, Tracer, now};
+use plasmavmc_tests::store::Sabotage;
 use tokio::net::TcpStream;
 use tonic::transport::Endpoint;
 

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use plasmavmc_tests::hosts::Lab;
-use plasmavmc_tests::members::{Expectation, Fleet, await_agreement};
+use plasmavmc_tests::lab::hosts::Lab;
+use plasmavmc_tests::lab::store::{Expectation, Fleet, await_agreement};
 
 /// Longer than a candidate's first timeout, and shorter than the limit for a vote.
 const SYNC_MS: u64 = 400;

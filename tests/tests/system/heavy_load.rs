@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use chainfire::kv::{Key, Value};
-use plasmavmc_tests::hosts::Lab;
-use plasmavmc_tests::members::{Fleet, MemberClient};
+use plasmavmc_tests::lab::hosts::Lab;
+use plasmavmc_tests::lab::store::{Fleet, MemberClient};
 use tokio::task::JoinSet;
 
 const MEMBERS: usize = 3;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use plasmavmc_tests::hosts::{DiskPlan, Host, Lab, LabPlan, Program};
+use plasmavmc_tests::lab::hosts::{DiskPlan, Host, Lab, LabPlan, Program};
 
 const SOON: Duration = Duration::from_secs(10);
 

@@ -1,12 +1,13 @@
 //! Converts a request into the declaration that core plans.
 
+use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::admission::{AdmissionError, NewVm};
 use plasmavmc_core::environments::plan::{
     Declaration, DeclaredImage, DeclaredNetwork, DeclaredScript, DeclaredVm, Reference, Relation, Requests, Update,
 };
-use plasmavmc_core::scope::Scope;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_proto::api::{self, CreateVmRequest, PlanEnvironmentRequest, PullImageRequest};
+use plasmavmc_proto::api;
+use plasmavmc_proto::api::{CreateVmRequest, PlanEnvironmentRequest, PullImageRequest};
 use plasmavmc_types::{Checks, ImageName, Invalid, Network, Nic, PowerWanted, ShortName, VmId, VmName, VmRef, VmSpec};
 use sha2::{Digest, Sha256};
 use uuid::Uuid;

@@ -1,11 +1,13 @@
 //! Converts the steps of a plan into what the client is shown, and into the requests that `apply` makes.
 
-use plasmavmc_core::environments::plan::{self, GoneVm, Power, Step, Update};
-use plasmavmc_core::scope::Scope;
+use plasmavmc_core::access::scope::Scope;
+use plasmavmc_core::environments::plan;
+use plasmavmc_core::environments::plan::{GoneVm, Power, Step, Update};
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::volumes::{Owner, owner_of};
+use plasmavmc_core::vms::volumes::{Owner, owner_of};
+use plasmavmc_proto::api;
 use plasmavmc_proto::api::planned_change::Action;
-use plasmavmc_proto::api::{self, CreateVmRequest, PlannedChange};
+use plasmavmc_proto::api::{CreateVmRequest, PlannedChange};
 use plasmavmc_types::{Disk, ShortName, VmId, VmRecord, VmSpec};
 use prost::Message;
 use sha2::{Digest, Sha256};

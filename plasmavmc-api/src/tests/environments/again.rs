@@ -1,7 +1,7 @@
 //! Environments that are applied again: what is repeated, what is refused, and what is only mentioned.
 
-use plasmavmc_core::conditions::NEXT_START;
 use plasmavmc_core::stored::KeptDisks;
+use plasmavmc_core::vms::conditions::NEXT_START;
 use plasmavmc_types::{Condition, ObservedState, ShortName, VmName, VmStatusFields};
 
 use super::*;

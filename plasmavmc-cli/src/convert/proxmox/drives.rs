@@ -7,7 +7,7 @@ use super::super::environment::{Environment, Vm, fields};
 use super::text::{Config, Properties, Setting, decoded};
 use crate::fields::{Mapping, Node};
 use crate::parse::show_size_mb;
-use crate::vm::quoted_if_needed;
+use crate::vms::quoted_if_needed;
 
 /// The buses of Proxmox, and ours.
 const BUSES: [(&str, &str); 4] = [

@@ -10,9 +10,9 @@ use plasmavmc_types::{EnvironmentObject, Nic, NicNetwork, ShortName, VmId, VmRec
 use super::{Change, Declaration, GoneVm, Planning, Step};
 use crate::admission::AdmissionError;
 use crate::environments::given_up;
-use crate::lifecycle::refuse_protected;
 use crate::view::VmView;
-use crate::visible::is_off;
+use crate::vms::lifecycle::refuse_protected;
+use crate::vms::visible::is_off;
 
 impl<'a> Planning<'a> {
     pub(super) fn given_up(&mut self, declared: &Declaration) -> Result<(), AdmissionError> {

@@ -22,10 +22,10 @@ use plasmavmc_types::{
 };
 
 use super::{Due, due};
+use crate::admission::subnets::{refuse_conflict, refuse_unknown_hosts};
 use crate::admission::{AdmissionError, Admitter};
-use crate::lifecycle::Rejection;
-use crate::subnets::{refuse_conflict, refuse_unknown_hosts};
 use crate::view::{ClusterView, Stored};
+use crate::vms::lifecycle::Rejection;
 
 pub struct Plan {
     pub changes: Vec<Change>,

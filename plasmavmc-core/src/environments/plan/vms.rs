@@ -6,16 +6,16 @@ use std::num::NonZeroU16;
 use plasmavmc_types::{EnvironmentObject, Nic, PowerWanted, VmId, VmName, VmNumber, VmRecord, VmSpec, VmSpecFields};
 
 use super::{After, Change, DeclaredVm, Planning, Power, Relation, Step, Until, Update};
-use crate::addresses::moved_cards;
+use crate::access::scope::Scope;
 use crate::admission::{AdmissionError, refuse_other_content, refuse_stale};
-use crate::conditions::NEXT_START;
-use crate::devices::Difference;
 use crate::environments::{failed_start, in_order};
-use crate::exposed;
-use crate::lifecycle::{Rejection, refuse_protected};
-use crate::scope::Scope;
+use crate::networks::addresses::moved_cards;
+use crate::networks::exposed;
 use crate::transaction::Transaction;
 use crate::view::Stored;
+use crate::vms::conditions::NEXT_START;
+use crate::vms::devices::Difference;
+use crate::vms::lifecycle::{Rejection, refuse_protected};
 
 /// A declared VM.
 pub(super) struct Vm<'a> {

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use plasmavmc_types::{AgentPolicy, GuestPatch, PatchPhase, PatchProgress, RebootPolicy, VmId, VmState};
 
 use crate::view::{ClusterView, Heard};
-use crate::visible;
+use crate::vms::visible;
 
 /// Failed units are stored, and a guest may print anything.
 const MAX_UNITS: usize = 32;

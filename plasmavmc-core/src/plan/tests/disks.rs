@@ -7,7 +7,7 @@ use plasmavmc_types::{
 
 use super::failover::listening;
 use super::*;
-use crate::conditions::{NO_DISKS, WAITING};
+use crate::vms::conditions::{NO_DISKS, WAITING};
 
 #[test]
 fn a_tombstone_waits_until_the_disks_are_removed_and_nobody_waits_for_a_host_that_is_away() {

@@ -187,7 +187,7 @@ fn what_was_on_a_host_that_was_taken_out_goes_on_elsewhere() {
         .insert(host_id(1), placed().view.hosts[&host_id(1)].clone());
     assert!(!actions[0].change.holds_in(&back.view));
     assert_eq!(
-        crate::visible::vm(&lost.view, &lost.heard, vm_id(1)).state,
+        crate::vms::visible::vm(&lost.view, &lost.heard, vm_id(1)).state,
         plasmavmc_types::VmState::Pending
     );
 

@@ -135,7 +135,7 @@ proptest! {
             let Some(vm) = action.vm.and_then(|vm| cluster.view.vms.get(&vm)) else { continue };
             if matches!(action.kind, ControlKind::Replace | ControlKind::Forget) {
                 let claimed = vm.current_status().is_some();
-                prop_assert!(!claimed || crate::visible::runs_nowhere(vm), "{:#?}", vm);
+                prop_assert!(!claimed || crate::vms::visible::runs_nowhere(vm), "{:#?}", vm);
             }
         }
         for (host, (memory_mb, gets)) in used(&after.view) {
@@ -152,7 +152,7 @@ fn used(view: &ClusterView) -> BTreeMap<HostId, (u64, u32)> {
         let (Some(record), Some(placement)) = (&vm.record, &vm.placement) else {
             continue;
         };
-        let may_run = vm.current_status().is_some() && !crate::visible::runs_nowhere(vm);
+        let may_run = vm.current_status().is_some() && !crate::vms::visible::runs_nowhere(vm);
         if is_wanted_on(&record.value) || may_run {
             let used = used.entry(placement.value.host).or_default();
             used.0 += record.value.spec().memory_mb;

@@ -6,8 +6,8 @@ use plasmavmc_types::{
 
 use super::failover::{fenced, leased};
 use super::*;
-use crate::ha::leasing;
-use crate::protection::{Fate, after_loss, unprotected};
+use crate::failover::ha::leasing;
+use crate::failover::protection::{Fate, after_loss, unprotected};
 use crate::replicas::{COLD_START_AFTER_MS, record};
 
 /// VM 1 has just been started on the first of three hosts, and has no replica yet.
@@ -92,7 +92,7 @@ fn a_new_vm_gets_a_replica_if_that_lets_it_fail_over_and_two_hosts_have_the_room
         }
         let record = alone().view.vms[&vm_id(1)].record.clone().unwrap().value;
         let spec = record.spec().edit(|fields| fields.copies = 1).unwrap();
-        crate::ha::with_replica(&cluster.view, &spec.edit(change).unwrap(), voters).is_some()
+        crate::failover::ha::with_replica(&cluster.view, &spec.edit(change).unwrap(), voters).is_some()
     };
     assert!(gets([8, 8, 0], 3, |_| {}));
     assert!(!gets([8, 7, 7], 3, |_| {}));

@@ -3,7 +3,7 @@ use std::sync::Arc;
 use plasmavmc_types::{Disk, DiskLocation, PoolName, ShortName, VmRecord, VmSpecFields, Volume};
 
 use super::*;
-use crate::devices::DeviceChange;
+use crate::vms::devices::DeviceChange;
 
 fn name(text: &str) -> ShortName {
     ShortName::new(text).unwrap()

@@ -11,10 +11,11 @@ mod starting;
 use plasmavmc_types::{AgentHealth, Exit, GuestFacts, HostId, ObservedState, OperationState, PowerWanted};
 
 use super::*;
-use crate::conditions::{self, CRASHED, DISK_FULL, LEFT_ALONE, NEXT_START, NO_DISKS, NO_ROOM, NOT_REMOVED, WAITING};
 use crate::samples::{Cluster, NOW_MS, attempt, host_id, process, vm_id};
 use crate::stored::{Entry, Key};
 use crate::view::ClusterView;
+use crate::vms::conditions;
+use crate::vms::conditions::{CRASHED, DISK_FULL, LEFT_ALONE, NEXT_START, NO_DISKS, NO_ROOM, NOT_REMOVED, WAITING};
 
 /// The attempt that a claim gets.
 const NEW: u32 = 99;

@@ -6,7 +6,7 @@ use super::*;
 use crate::events;
 use crate::room::Room;
 use crate::stored::Changed;
-use crate::visible;
+use crate::vms::visible;
 
 const ASKED: Observed = Observed::Paused(PauseCause::Asked);
 const HALTED: Observed = Observed::Paused(PauseCause::IoError);

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use plasmavmc_core::devices::DeviceChange;
 use plasmavmc_core::reconcile::{Doing, Here, HostAction, LaunchFailureKind, Unchanged};
+use plasmavmc_core::vms::devices::DeviceChange;
 use plasmavmc_disks::pools::storage;
 use plasmavmc_kvm::machine::{Machine, MachineError, Plug};
 use plasmavmc_store::chain::chain;

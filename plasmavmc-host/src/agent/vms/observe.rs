@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use plasmavmc_core::conditions::DISK_FULL;
 use plasmavmc_core::reconcile::{Machine as Seen, Observed};
+use plasmavmc_core::vms::conditions::DISK_FULL;
 use plasmavmc_guard::wire::ExitReason;
 use plasmavmc_kvm::machine::{DiskTrouble, Machine, MachineState, Phase};
 use plasmavmc_types::{AgentHealth, Condition, Exit, GuestFacts, PauseCause, QemuProcess, ShortName};

@@ -14,7 +14,7 @@ use std::time::Duration;
 use chainfire::kv::Kv;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::reconcile::{Doing, Gate, Here, Order, Ordered, Outcome};
-use plasmavmc_kvm::guest::{Health, Part, Trouble, why_no_shutdown, why_silent};
+use plasmavmc_kvm::guests::{Health, Part, Trouble, why_no_shutdown, why_silent};
 use plasmavmc_kvm::machine::{Action, Machine, MachineError, Phase};
 use plasmavmc_store::chain::chain;
 use plasmavmc_store::clock::wall_ms;

@@ -8,8 +8,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use plasmavmc_core::ready::way;
 use plasmavmc_core::view::VmView;
+use plasmavmc_core::vms::ready::way;
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::qga::{Exec, ExecEnd};
 use plasmavmc_store::clock::wall_ms;

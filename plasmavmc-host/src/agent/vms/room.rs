@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use plasmavmc_core::conditions::DISK_FULL;
 use plasmavmc_core::reconcile::Doing;
 use plasmavmc_core::room;
 use plasmavmc_core::room::{PoolRoom, Room};
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::vms::conditions::DISK_FULL;
 use plasmavmc_store::chain::chain;
 use plasmavmc_store::failpoint;
 use plasmavmc_types::{AttemptId, VmId};

@@ -6,13 +6,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use plasmavmc_core::devices::DeviceChange;
 use plasmavmc_core::reconcile::{LaunchFailure, LaunchFailureKind, Outcome, Sending, Unchanged};
+use plasmavmc_core::vms::devices::DeviceChange;
 use plasmavmc_disks::pools::storage;
 use plasmavmc_disks::replicas::Keepers;
 use plasmavmc_guard::wire::Refusal;
 use plasmavmc_kvm::adopt::Inheritance;
-use plasmavmc_kvm::image::ImageError;
+use plasmavmc_kvm::images::ImageError;
 use plasmavmc_kvm::machine::{Machine, MachineError, launch};
 use plasmavmc_kvm::refused::Reason;
 use plasmavmc_kvm::runtime::RuntimeError;

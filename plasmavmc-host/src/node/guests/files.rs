@@ -8,7 +8,7 @@ use plasmavmc_api::connect::{QUEUE, TAKEN_WITHIN};
 use plasmavmc_api::error::ApiError;
 use plasmavmc_api::guests::Output;
 use plasmavmc_api::shares::Share;
-use plasmavmc_kvm::guest::{FileError, Found, NewFile, look};
+use plasmavmc_kvm::guests::{FileError, Found, NewFile, look};
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::qga::OpenFile;
 use plasmavmc_proto::api::{

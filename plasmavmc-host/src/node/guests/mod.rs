@@ -13,8 +13,8 @@ pub use files::{read, write};
 use super::Host;
 use plasmavmc_api::console::no_connection;
 use plasmavmc_api::error::ApiError;
-use plasmavmc_kvm::guest;
-use plasmavmc_kvm::guest::{ANSWERS_WITHIN, Finding, Health, Installed, Trouble, why_silent};
+use plasmavmc_kvm::guests;
+use plasmavmc_kvm::guests::{ANSWERS_WITHIN, Finding, Health, Installed, Trouble, why_silent};
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::qga::QgaError;
 use plasmavmc_proto::api::guest_part::State;
@@ -80,14 +80,14 @@ pub async fn check(place: &Host, request: CheckGuestRequest) -> Result<GuestHeal
     let (vm, machine) = machine_of(place, &request.id)?;
     // The check itself is a command of the agent.
     let channel = channel_of(&machine);
-    let health = guest::check(&machine).await;
+    let health = guests::check(&machine).await;
     Ok(told(place, vm, &machine, channel, health))
 }
 
 pub async fn repair(place: &Host, request: RepairGuestRequest) -> Result<RepairGuestResponse, ApiError> {
     let (vm, machine) = machine_of(place, &request.id)?;
     let channel = channel_of(&machine);
-    let (mut repaired, health) = guest::repair(&machine).await;
+    let (mut repaired, health) = guests::repair(&machine).await;
     let mut not_installed = String::new();
     if health.is_answer() {
         // It goes on if the client leaves, so that a program that does not report is taken back.

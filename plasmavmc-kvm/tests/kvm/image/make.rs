@@ -2,7 +2,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use plasmavmc_kvm::argv::{Medium, Placed};
-use plasmavmc_kvm::image::{ImageError, backing_name};
+use plasmavmc_kvm::images::{ImageError, backing_name};
 use plasmavmc_kvm::refused::Reason;
 use plasmavmc_types::{BackingImage, Disk, DiskFormat, DiskLocation};
 

@@ -6,7 +6,7 @@ mod make;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use plasmavmc_kvm::image::QemuImg;
+use plasmavmc_kvm::images::QemuImg;
 use plasmavmc_types::{Disk, DiskFormat, DiskLocation, ShortName};
 
 /// A directory for images, and the program that makes them.

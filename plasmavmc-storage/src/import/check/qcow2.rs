@@ -1,6 +1,6 @@
 //! QEMU's own format.
 
-use plasmavmc_kvm::image::header::{HEADER_BYTES, Qcow2Header};
+use plasmavmc_kvm::images::header::{HEADER_BYTES, Qcow2Header};
 
 use super::{NEEDS_OTHERS, Untrusted, check_size, check_table, refused};
 use crate::import::ImportError;

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 use std::path::Path;
 
 use plasmavmc_kvm::argv::Placed;
-use plasmavmc_kvm::image::{QemuImg, backing_name};
+use plasmavmc_kvm::images::{QemuImg, backing_name};
 use plasmavmc_storage::import::{Pool, SourceFormat, flatten};
 use plasmavmc_types::{BackingImage, Disk, DiskFormat, DiskLocation, ShortName};
 

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use plasmavmc_core::conditions::DISK_FULL;
 use plasmavmc_core::reconcile::{Here, Local, Machine, Observed, OwnLease, reconcile};
-use plasmavmc_core::room::{self, PoolRoom, Room, Space};
+use plasmavmc_core::room;
+use plasmavmc_core::room::{PoolRoom, Room, Space};
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::vms::conditions::DISK_FULL;
 use plasmavmc_types::{
     AgentHealth, AgentPolicy, Condition, Exit, GuestFacts, HaPolicy, PauseCause, PoolName, QemuProcess, QemuRunState,
     ShortName, VmId,

@@ -13,24 +13,26 @@
 //! ```
 //! Must never: use the view of a component if the true state is available.
 
-use crate::replicas::Ledger;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use plasmavmc_core::code::Code;
-use plasmavmc_core::conditions::waits_for_room;
 use plasmavmc_core::stored::Entry;
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::{ClusterView, Stored, revision_of};
-use plasmavmc_core::visible::{has_lost_host, runs_nowhere};
+use plasmavmc_core::vms::conditions::waits_for_room;
+use plasmavmc_core::vms::visible::{has_lost_host, runs_nowhere};
 use plasmavmc_types::{
     AttemptId, HostId, Incarnation, ObservedState, Operation, OperationId, OperationKind, OperationState, PowerWanted,
     Session, SessionState, VmId,
 };
 
+use crate::replicas::Ledger;
+
 mod cold;
 
-use crate::host::{self, Run, Work};
+use crate::host;
+use crate::host::{Run, Work};
 use crate::store::{By, HAND_OVER, Txn};
 use crate::world::World;
 

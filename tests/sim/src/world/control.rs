@@ -118,7 +118,9 @@ impl World {
         let ago_ms: BTreeMap<_, _> = server.heard.iter().map(|(host, at)| (*host, ago(*at))).collect();
         let mut contact = Contact {
             quorum_ago_ms: server.quorum_ms.map(ago),
-            flowing_for_ms: if ago(server.last_applied_ms) > plasmavmc_core::liveness::gap_ms(&self.timings(site)) {
+            flowing_for_ms: if ago(server.last_applied_ms)
+                > plasmavmc_core::failover::liveness::gap_ms(&self.timings(site))
+            {
                 0
             } else {
                 ago(server.flowing_since_ms)

@@ -2,13 +2,13 @@
 
 mod words;
 
-use crate::replicas::StorageFault;
-use plasmavmc_core::lifecycle::{admit, admit_delete};
+use plasmavmc_core::migration;
 use plasmavmc_core::operations::cancel::cancel;
 use plasmavmc_core::stored::{Entry, Key};
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::{migration, visible};
+use plasmavmc_core::vms::lifecycle::{admit, admit_delete};
+use plasmavmc_core::vms::visible;
 use plasmavmc_types::{
     Departure, Exit, HaPolicy, HostMode, Leaving, ObservedState, OperationKind, PauseCause, Timings, VmId,
 };
@@ -16,6 +16,7 @@ use plasmavmc_types::{
 use crate::breaks::Break;
 use crate::host::{Qemu, Run};
 use crate::ids;
+use crate::replicas::StorageFault;
 use crate::store::{By, Txn};
 use crate::world::{Event, World};
 

@@ -219,7 +219,7 @@ impl World {
     /// A member applies the commits that it received, and records whose heartbeats it heard.
     pub(super) fn apply(&mut self, site: usize, life: u64, upto: usize) {
         let local = self.local_ms(site);
-        let gap_ms = plasmavmc_core::liveness::gap_ms(&self.timings(site));
+        let gap_ms = plasmavmc_core::failover::liveness::gap_ms(&self.timings(site));
         let store = &self.store;
         let Some(server) = self.sites[site].server_of(life) else {
             return;

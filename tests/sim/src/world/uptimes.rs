@@ -3,7 +3,7 @@
 //!
 //! The messages have their own random delays, so that the rest of a simulation is the same with and without them.
 
-use plasmavmc_core::uptimes::{Uptimes, are_wanted};
+use plasmavmc_core::failover::uptimes::{Uptimes, are_wanted};
 
 use super::{Event, World};
 use crate::breaks::Break;

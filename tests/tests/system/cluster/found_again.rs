@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::{Affinity, CreateVmRequest, HaPolicy};
-use plasmavmc_tests::cluster::ha::leased_on;
-use plasmavmc_tests::cluster::{HostedCluster, card_in, in_network, measured, micro, until};
+use plasmavmc_tests::failover::leased_on;
+use plasmavmc_tests::lab::cluster::{HostedCluster, card_in, in_network, measured, micro, until};
 use plasmavmc_types::MacAddress;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, eth, socket_with};

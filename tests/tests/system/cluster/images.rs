@@ -7,8 +7,8 @@ use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::{
     Affinity, CancelOperationRequest, CreateVmRequest, DeleteImageRequest, Disk, Operation, PullImageRequest, operation,
 };
-use plasmavmc_tests::cluster::ha::watched;
-use plasmavmc_tests::cluster::{
+use plasmavmc_tests::failover::watched;
+use plasmavmc_tests::lab::cluster::{
     Client, HostedCluster, PUBLISHER, Publisher, bare, offer, pool_disk, small_images, until,
 };
 

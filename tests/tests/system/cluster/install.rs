@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use plasmavmc_tests::cluster::{Cluster, until, with_cluster};
+use plasmavmc_tests::lab::cluster::{Cluster, until, with_cluster};
 
-use super::disks::typed;
+use super::vms::disks::typed;
 use super::{BOOT, only_qemu};
 
 const SECTOR: usize = 2048;

@@ -8,10 +8,10 @@ use std::path::PathBuf;
 use anyhow::{Result, ensure};
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{CancelOperationRequest, Vm, operation};
-use plasmavmc_tests::cluster::ha::migration::{Disks, Guest, HOSTS, SETTLES, begin, form, qemus_of};
-use plasmavmc_tests::cluster::ha::replicas::hosts_of;
-use plasmavmc_tests::cluster::{HostedCluster, in_network, until};
-use plasmavmc_tests::hosts::DiskPlan;
+use plasmavmc_tests::lab::cluster::{HostedCluster, in_network, until};
+use plasmavmc_tests::lab::hosts::DiskPlan;
+use plasmavmc_tests::migration::{Disks, Guest, HOSTS, SETTLES, begin, form, qemus_of};
+use plasmavmc_tests::replicas::hosts_of;
 use plasmavmc_types::Volume;
 
 fn on_three(test: impl AsyncFnOnce(&HostedCluster) -> Result<()> + Send) {

@@ -1,52 +1,28 @@
 //! Whole clusters: real servers, real QEMUs, and clients that know only the public API.
 
-mod agent_gate;
-mod apply;
-mod backup_alerts;
+pub mod access;
 mod backups;
-mod bridge;
-mod clones;
-mod departure;
-mod disk_full;
-mod disks;
-mod exposed;
+mod environments;
 mod failover;
-mod floods;
 mod found_again;
 mod guests;
-mod hostile_disks;
-mod hung_storage;
-mod identity;
 mod images;
 mod install;
-mod lan;
-mod life;
 mod migration;
 mod moving_in;
-mod one_way;
+pub mod networks;
 mod operations;
 mod page;
-mod partition;
-mod private_network;
-mod qemu_killed;
-mod race;
-mod ready;
 mod recover;
 mod replicas;
-mod rotate;
-mod screen;
-mod server_killed;
-mod setup_bridge;
-mod shared_disk;
 mod snapshots;
-mod timings;
-mod witness;
+pub mod vms;
 
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::{Operation, Vm, operation};
-use plasmavmc_tests::cluster::Cluster;
+use plasmavmc_tests::lab::cluster::Cluster;
 
 /// For short waits. Generous, because a machine that runs two tests at a time is slow. The times that users are
 /// promised are measured and printed.

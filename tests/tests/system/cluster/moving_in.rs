@@ -1,7 +1,7 @@
 //! VMs come from other systems, and go back. A test plays the Proxmox host: its files, `qm` and `pvesm`.
 
-use plasmavmc_tests::cluster::HostedCluster;
-use plasmavmc_tests::cluster::ha::layers::script;
+use plasmavmc_tests::lab::cluster::HostedCluster;
+use plasmavmc_tests::snapshots::script;
 
 use super::snapshots::with;
 

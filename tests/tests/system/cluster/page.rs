@@ -1,6 +1,6 @@
 //! The web page in a real browser. The tests are in `web/tests`.
 
-use plasmavmc_tests::cluster::page::{drive, drive_at_home};
+use plasmavmc_tests::page::{drive, drive_at_home};
 
 #[test]
 fn every_view_works_in_a_browser_also_when_its_server_dies() {

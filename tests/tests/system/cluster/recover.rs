@@ -1,9 +1,10 @@
 //! The majority is lost permanently, and the cluster continues with the data of one member.
 
 use anyhow::{Context, Result, ensure};
-use plasmavmc_proto::api::{Vm, host, vm::State};
-use plasmavmc_tests::cluster::ha::{movable, running_leased};
-use plasmavmc_tests::cluster::{Cluster, Node, until, with_cluster};
+use plasmavmc_proto::api::vm::State;
+use plasmavmc_proto::api::{Vm, host};
+use plasmavmc_tests::failover::{movable, running_leased};
+use plasmavmc_tests::lab::cluster::{Cluster, Node, until, with_cluster};
 
 use super::{SOON, only_qemu};
 

@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{CreateVmRequest, DiskFormat, HaPolicy, Host, PauseVmRequest, ResumeVmRequest, Vm, host};
-use plasmavmc_tests::cluster::ha::layers::script;
-use plasmavmc_tests::cluster::ha::replicas::{
+use plasmavmc_tests::failover::{Sampler, signal, until_elsewhere};
+use plasmavmc_tests::lab::cluster::{Client, HostedCluster, bare, measured, pool_disk, until};
+use plasmavmc_tests::lab::hosts::DiskPlan;
+use plasmavmc_tests::replicas::{
     Journal, PROTECTED_WITHIN, compare, daemons, file_of, hosts_of, in_sync, is_protected, journaling, until_protected,
 };
-use plasmavmc_tests::cluster::ha::{Sampler, signal, until_elsewhere};
-use plasmavmc_tests::cluster::{Client, HostedCluster, bare, measured, pool_disk, until};
-use plasmavmc_tests::hosts::DiskPlan;
+use plasmavmc_tests::snapshots::script;
 use rustix::process::Signal;
 
 use super::snapshots::with;

@@ -2,10 +2,10 @@
 
 use anyhow::{Result, ensure};
 use plasmavmc_proto::api::{CreateVmRequest, Disk, DiskBus};
-use plasmavmc_tests::cluster::ha::layers::{pairing, script};
-use plasmavmc_tests::cluster::ha::replicas::{Journal, PROTECTED_WITHIN, hosts_of, until_protected};
-use plasmavmc_tests::cluster::ha::until_elsewhere;
-use plasmavmc_tests::cluster::{HostedCluster, SHARED_POOL, micro, pool_disk};
+use plasmavmc_tests::failover::until_elsewhere;
+use plasmavmc_tests::lab::cluster::{HostedCluster, SHARED_POOL, micro, pool_disk};
+use plasmavmc_tests::replicas::{Journal, PROTECTED_WITHIN, hosts_of, until_protected};
+use plasmavmc_tests::snapshots::{pairing, script};
 
 pub fn with(cluster: Result<HostedCluster>, test: impl AsyncFnOnce(&HostedCluster) -> Result<()> + Send) {
     let cluster = cluster.unwrap();
@@ -184,7 +184,7 @@ mod slow {
     #[test]
     fn a_vm_in_a_shared_pool_migrates_with_its_layers() {
         with(
-            HostedCluster::build_with_pool(3, plasmavmc_tests::hosts::DiskPlan::Directory),
+            HostedCluster::build_with_pool(3, plasmavmc_tests::lab::hosts::DiskPlan::Directory),
             async |cluster| {
                 cluster.until_shared().await?;
                 cluster.client(0)?.running(with_disk("web", SHARED_POOL)?).await?;

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use plasmavmc_kvm::image::QemuImg;
+use plasmavmc_kvm::images::QemuImg;
 use plasmavmc_kvm::machine::{Machine, MachineError, Plug};
-use plasmavmc_tests::vms::{Place, disk, has_booted, micro, paused};
+use plasmavmc_tests::lab::machine::{Place, disk, has_booted, micro, paused};
 use plasmavmc_types::{DiskFormat, MacAddress, Nic, NicNetwork, ShortName};
 
 use super::{SOON, at_a_place, exec};

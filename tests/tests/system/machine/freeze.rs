@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use plasmavmc_kvm::channel::{Watched, Watcher};
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::qga::FreezeState;
-use plasmavmc_tests::vms::{Place, disk, has_booted, micro, said_of_disk, tells_of_repair};
+use plasmavmc_tests::lab::machine::{Place, disk, has_booted, micro, said_of_disk, tells_of_repair};
 use plasmavmc_types::{DiskFormat, VmSpec};
 use rustix::process::{Pid, Signal, kill_process};
 

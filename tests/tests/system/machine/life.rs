@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use plasmavmc_kvm::machine::{MachineError, NotNow, Phase};
 use plasmavmc_kvm::qga::ExecEnd;
-use plasmavmc_tests::vms::{boot_id, has_booted, micro};
+use plasmavmc_tests::lab::machine::{boot_id, has_booted, micro};
 use plasmavmc_types::{AgentPolicy, Exit, PauseCause};
 use rustix::process::{Pid, Signal, kill_process};
 

@@ -4,10 +4,10 @@ use std::num::{NonZeroU32, NonZeroU64};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use plasmavmc_kvm::image::QemuImg;
+use plasmavmc_kvm::images::QemuImg;
 use plasmavmc_kvm::machine::{Machine, Plug};
 use plasmavmc_kvm::qga::ExecEnd;
-use plasmavmc_tests::vms::{disk, has_booted, micro};
+use plasmavmc_tests::lab::machine::{disk, has_booted, micro};
 use plasmavmc_types::{Disk, DiskFormat};
 
 use super::{SOON, at_a_place, exec};

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::time::{Duration, Instant};
 
 use plasmavmc_kvm::runtime::{LONGEST_LOG_BYTES, file};
-use plasmavmc_tests::vms::{has_booted, micro};
+use plasmavmc_tests::lab::machine::{has_booted, micro};
 
 use super::{at_a_place, words};
 

@@ -1,12 +1,12 @@
 //! Machines with real guests: what they do, and what is left after they end.
 
 mod bridges;
-mod copies;
 mod devices;
 mod freeze;
 mod life;
 mod limits;
 mod logs;
+mod replicas;
 mod starts;
 mod telemetry;
 mod trouble;
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use plasmavmc_kvm::machine::{Machine, MachineState, Phase};
 use plasmavmc_kvm::qga::{Exec, ExecEnd};
-use plasmavmc_tests::vms::Place;
+use plasmavmc_tests::lab::machine::Place;
 use plasmavmc_types::Exit;
 
 pub const SOON: Duration = Duration::from_secs(20);

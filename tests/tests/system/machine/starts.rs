@@ -1,7 +1,7 @@
 //! Starts that fail, and starts that must not happen.
 
 use plasmavmc_kvm::machine::{MachineError, launch};
-use plasmavmc_tests::vms::{disk, micro, paused};
+use plasmavmc_tests::lab::machine::{disk, micro, paused};
 use plasmavmc_types::{DiskFormat, VmId};
 use uuid::Uuid;
 

@@ -5,8 +5,8 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::qga::ExecEnd;
-use plasmavmc_tests::bench_guest::{AGENT_DISK_MB, disk_with_agent, reported};
-use plasmavmc_tests::vms::{disk, has_booted, micro};
+use plasmavmc_tests::bench::guests::{AGENT_DISK_MB, disk_with_agent, reported};
+use plasmavmc_tests::lab::machine::{disk, has_booted, micro};
 use plasmavmc_types::DiskFormat;
 
 use super::{SOON, at_a_place, exec};

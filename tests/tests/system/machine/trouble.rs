@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use plasmavmc_kvm::image::QemuImg;
+use plasmavmc_kvm::images::QemuImg;
 use plasmavmc_kvm::machine::{MachineError, NotNow, Phase};
-use plasmavmc_tests::vms::{disk, has_booted, micro};
+use plasmavmc_tests::lab::machine::{disk, has_booted, micro};
 use plasmavmc_types::{DiskFormat, GuestWatchdog, PauseCause};
 
 use super::{SOON, at_a_place, until, words};

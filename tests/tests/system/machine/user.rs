@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use plasmavmc_guard::wire::Owner;
 use plasmavmc_kvm::adopt::inherit;
 use plasmavmc_kvm::machine::{Machine, Phase};
-use plasmavmc_tests::vms::{Place, boot_id, disk, has_agent, has_booted, micro};
+use plasmavmc_tests::lab::machine::{Place, boot_id, disk, has_agent, has_booted, micro};
 use plasmavmc_types::{DiskFormat, Exit, VmSpec};
 
 use super::{SOON, STOP, at_this_place, cause, exec, in_runtime};

@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use plasmavmc_tests::cluster::ha::Sampler;
-use plasmavmc_tests::cluster::{PUBLISHER, Programs, Publisher, measured, offer};
-use plasmavmc_tests::prose::{Block, Home, NAMES, Place, blocks};
-use plasmavmc_tests::vms::debian_disk;
+use plasmavmc_tests::failover::Sampler;
+use plasmavmc_tests::lab::cluster::{PUBLISHER, Programs, Publisher, measured, offer};
+use plasmavmc_tests::lab::machine::debian_disk;
+use plasmavmc_tests::lab::prose::{Block, Home, NAMES, Place, blocks};
 
 const PACKAGE_ENV: &str = "PLASMAVMC_PACKAGE";
 const GRPCURL_ENV: &str = "PLASMAVMC_GRPCURL";

@@ -1,7 +1,7 @@
 //! The runbooks that have a script, and the figures that they measure.
 
 use anyhow::{Context, Result, ensure};
-use plasmavmc_tests::prose::Home;
+use plasmavmc_tests::lab::prose::Home;
 
 use super::{checkout, commands};
 
@@ -94,7 +94,7 @@ fn worst(runbook: &str, rows: &str) -> Result<f64> {
 }
 
 mod slow {
-    use plasmavmc_tests::cluster::Programs;
+    use plasmavmc_tests::lab::cluster::Programs;
 
     use super::super::{ENDS_WITHIN, grpcurl, with_the_demo};
     use super::*;

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use plasmavmc_tests::prose::{Home, NAMES};
+use plasmavmc_tests::lab::prose::{Home, NAMES};
 
 use super::{commands, here, name_of, package, three_hosts, until_done};
 

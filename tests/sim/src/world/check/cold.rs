@@ -1,6 +1,6 @@
 //! After a cold start of the cluster, hosts get time to return.
 
-use plasmavmc_core::liveness::BOOT_GRACE_MS;
+use plasmavmc_core::failover::liveness::BOOT_GRACE_MS;
 use plasmavmc_types::HostId;
 
 use super::Checker;

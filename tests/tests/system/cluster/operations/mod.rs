@@ -5,9 +5,9 @@ mod slow;
 use std::sync::Arc;
 
 use anyhow::Result;
-use plasmavmc_tests::cluster::ha::layers::script;
-use plasmavmc_tests::cluster::ha::watched;
-use plasmavmc_tests::cluster::{HostedCluster, PUBLISHER, Publisher, micro, offer, small_images};
+use plasmavmc_tests::failover::watched;
+use plasmavmc_tests::lab::cluster::{HostedCluster, PUBLISHER, Publisher, micro, offer, small_images};
+use plasmavmc_tests::snapshots::script;
 
 const FUNCTIONS: &str = r#"
 create() { plasmavmc vm create --vcpus 1 --memory 64M --agent none --copies 1 "$@"; }

@@ -4,7 +4,7 @@
 use anyhow::{Context, Result, bail, ensure};
 use plasmavmc_proto::api::ListOperationsRequest;
 use plasmavmc_proto::api::operation::State;
-use plasmavmc_tests::cluster::HostedCluster;
+use plasmavmc_tests::lab::cluster::HostedCluster;
 
 use super::{boot_guest, run, with_hosts};
 

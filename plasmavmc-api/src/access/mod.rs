@@ -1,0 +1,5 @@
+//! Authentication and authorization.
+
+pub mod authority;
+pub mod logins;
+pub mod users;

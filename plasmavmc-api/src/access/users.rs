@@ -1,0 +1,227 @@
+//! `plasmavmc.UserService`. Root on a host needs no user, so nobody can lock himself out by deleting one.
+//!
+//! Must never: store, log or show a secret after it was handed out.
+
+use plasmavmc_core::access::scope::Scope;
+use plasmavmc_core::stored::{Amounts, Limits};
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_identity::Secret;
+use plasmavmc_proto::api;
+use plasmavmc_proto::api::user_service_server::UserService;
+use plasmavmc_proto::api::{
+    CreateUserRequest, CreateUserResponse, DeleteUserRequest, DeleteUserResponse, ListUsersRequest, ListUsersResponse,
+    WhoAmIRequest, WhoAmIResponse,
+};
+use plasmavmc_proto::convert::role::role_from_api;
+use plasmavmc_store::clock::wall_ms;
+use plasmavmc_store::{Entry, Key, TheCluster, Transaction, User};
+use plasmavmc_types::{LabelKey, LabelValue, Role, ShortName, UserName};
+use tonic::{Request, Response, Status};
+
+use crate::access::{authority, logins};
+use crate::caller::Identity;
+use crate::error::ApiError;
+use crate::{Api, Member};
+
+fn shown(name: &UserName, user: &User) -> api::User {
+    api::User {
+        name: name.to_string(),
+        role: api::Role::from(user.role).into(),
+        created_at_ms: user.created_at_ms,
+        expires_at_ms: user.expires_at_ms,
+        only: user.only.as_ref().map(shown_limits),
+        has_password: user.password_hash.is_some(),
+    }
+}
+
+fn shown_limits(limits: &Limits) -> api::Limits {
+    api::Limits {
+        key: limits.key.to_string(),
+        value: limits.value.to_string(),
+        max_vms: limits.most.vms,
+        max_memory_mb: limits.most.memory_mb,
+        max_disk_mb: limits.most.disk_mb,
+        networks: limits.networks.iter().map(ToString::to_string).collect(),
+    }
+}
+
+fn limits_of(role: Role, only: &api::Limits) -> Result<Limits, ApiError> {
+    if role == Role::Admin {
+        return Err(ApiError::Field {
+            field: "only".to_owned(),
+            problem: "cannot be set for an admin: choose the role operator or viewer".to_owned(),
+        });
+    }
+    Ok(Limits {
+        key: LabelKey::new(only.key.as_str())?,
+        value: LabelValue::new(only.value.as_str())?,
+        networks: only
+            .networks
+            .iter()
+            .map(|name| ShortName::new(name.as_str()))
+            .collect::<Result<_, _>>()?,
+        most: Amounts {
+            vms: only.max_vms,
+            memory_mb: only.max_memory_mb,
+            disk_mb: only.max_disk_mb,
+        },
+    })
+}
+
+fn added(view: &ClusterView, name: &UserName, user: &User) -> Result<Transaction, ApiError> {
+    // The invitation names the key of the cluster, and would be void with the old one.
+    authority::refuse_meanwhile(view)?;
+    if view.users.contains_key(name) {
+        return Err(ApiError::UserNameTaken(name.to_string()));
+    }
+    let mut networks = user.only.iter().flat_map(|only| &only.networks);
+    if let Some(unknown) = networks.find(|network| !view.networks.contains_key(*network)) {
+        return Err(ApiError::NetworkNotFound(unknown.to_string()));
+    }
+    let write = Transaction::new().expect_seen(Key::CONFIG, view.config.get(&TheCluster));
+    Ok(write.create(Entry::User(name.clone(), user.clone())))
+}
+
+async fn create(place: &Member, request: &CreateUserRequest) -> Result<CreateUserResponse, ApiError> {
+    let name = UserName::new(request.name.as_str())?;
+    let role = role_from_api(request.role)?;
+    let only = request.only.as_ref().map(|only| limits_of(role, only)).transpose()?;
+    let secret = Secret::generate();
+    let created_at_ms = wall_ms();
+    let user = User {
+        password_hash: None,
+        role,
+        secret_sha256: secret.hash(),
+        created_at_ms,
+        expires_at_ms: match request.valid_s {
+            0 => 0,
+            valid_s => created_at_ms.saturating_add(valid_s.saturating_mul(1000)),
+        },
+        only,
+    };
+    let created = place.backend.change(|view| added(view, &name, &user).map(Some));
+    created.await?;
+    tracing::info!(user = %name, %role, "user created");
+    Ok(CreateUserResponse {
+        user: Some(shown(&name, &user)),
+        invitation: place.invitation(name.to_string(), secret)?.to_string(),
+    })
+}
+
+async fn delete(place: &Member, name: &str) -> Result<(), ApiError> {
+    let unknown = || ApiError::UserNotFound(name.to_owned());
+    let user = UserName::new(name).map_err(|_| unknown())?;
+    let deleted = place.backend.change(|view| {
+        let known = view.users.get(&user).ok_or_else(unknown)?;
+        let key = Key::User(user.clone());
+        Ok(Some(Transaction::new().expect(key.clone(), known.revision).delete(key)))
+    });
+    deleted.await?;
+    tracing::info!(%user, "user deleted");
+    Ok(())
+}
+
+#[tonic::async_trait]
+impl UserService for Api {
+    async fn create_user(&self, request: Request<CreateUserRequest>) -> Result<Response<CreateUserResponse>, Status> {
+        Ok(Response::new(create(&*self.place()?, request.get_ref()).await?))
+    }
+
+    async fn list_users(&self, _: Request<ListUsersRequest>) -> Result<Response<ListUsersResponse>, Status> {
+        let place = self.place()?;
+        let backend = &place.backend;
+        backend.catch_up().await?;
+        let users = backend.cache.read(|view| {
+            let users = view.users.iter();
+            users.map(|(name, user)| shown(name, &user.value)).collect()
+        });
+        Ok(Response::new(ListUsersResponse { users }))
+    }
+
+    async fn delete_user(&self, request: Request<DeleteUserRequest>) -> Result<Response<DeleteUserResponse>, Status> {
+        delete(&*self.place()?, &request.get_ref().name).await?;
+        Ok(Response::new(DeleteUserResponse {}))
+    }
+
+    async fn who_am_i(&self, request: Request<WhoAmIRequest>) -> Result<Response<WhoAmIResponse>, Status> {
+        let identity = request.extensions().get::<Identity>().ok_or(ApiError::NotLoggedIn)?;
+        let only = match &identity.scope {
+            Scope::All => None,
+            Scope::Only { user, .. } => self.place()?.backend.cache.read(|view| {
+                let known = view.users.get(user)?;
+                known.value.only.as_ref().map(shown_limits)
+            }),
+        };
+        let has_password = self.place().is_ok_and(|place| {
+            place.backend.cache.read(|view| {
+                let user = UserName::new(identity.who.as_str())
+                    .ok()
+                    .and_then(|name| view.users.get(&name));
+                user.is_some_and(|user| user.value.password_hash.is_some())
+            })
+        });
+        Ok(Response::new(WhoAmIResponse {
+            has_password,
+            name: identity.who.clone(),
+            role: api::Role::from(identity.role).into(),
+            only,
+        }))
+    }
+
+    async fn set_password(
+        &self,
+        request: Request<api::SetPasswordRequest>,
+    ) -> Result<Response<api::SetPasswordResponse>, Status> {
+        logins::set_password(&*self.place()?, &self.passwords, &request).await?;
+        Ok(Response::new(api::SetPasswordResponse {}))
+    }
+
+    async fn create_login_link(
+        &self,
+        request: Request<api::CreateLoginLinkRequest>,
+    ) -> Result<Response<api::LoginLink>, Status> {
+        Ok(Response::new(logins::create_link(&*self.place()?, &request).await?))
+    }
+
+    async fn log_in(&self, request: Request<api::LogInRequest>) -> Result<Response<api::LogInResponse>, Status> {
+        Ok(logins::log_in(&*self.place()?, &self.passwords, &request).await?)
+    }
+
+    async fn log_out(&self, request: Request<api::LogOutRequest>) -> Result<Response<api::LogOutResponse>, Status> {
+        Ok(logins::log_out(&*self.place()?, &request).await?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use plasmavmc_store::{KeyChange, KeyStep};
+
+    use super::*;
+
+    #[test]
+    fn nobody_is_invited_while_the_key_of_the_cluster_is_replaced() {
+        let user = User {
+            password_hash: None,
+            role: Role::Viewer,
+            secret_sha256: [1; 32],
+            created_at_ms: 1,
+            expires_at_ms: 0,
+            only: None,
+        };
+        for (step, is_added) in [
+            (KeyStep::Offered, false),
+            (KeyStep::Shown, false),
+            (KeyStep::Done, true),
+        ] {
+            let mut view = ClusterView::default();
+            view.set(|config| {
+                config.key_change = Some(KeyChange {
+                    authority: "a".to_owned(),
+                    step,
+                });
+            });
+            let added = added(&view, &UserName::new("alice").unwrap(), &user);
+            assert_eq!(added.is_ok(), is_added, "{added:?}");
+        }
+    }
+}

@@ -1,0 +1,270 @@
+//! Exposed ports of VMs: this server listens on all of them, and connects every client to the guest, wherever it runs.
+//!
+//! One task opens and closes the ports as the records say. A port that cannot be opened becomes a warning of this host,
+//! and is tried again. When a port closes, its connections end.
+//!
+//! Must never: listen at another address than the one where the operator lets clients connect.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU16;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{io, mem};
+
+use chainfire::transport;
+use chainfire::transport::{Address as Listen, BindError};
+use futures::{Stream, StreamExt, future};
+use plasmavmc_core::networks::exposed::{Target, targets};
+use plasmavmc_proto::api::{ConnectRequest, ConnectResponse};
+use plasmavmc_store::task;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{mpsc, watch};
+use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+use crate::connect::{PIECE_BYTES, QUEUE, TAKEN_WITHIN};
+use crate::shares::{Share, Stock};
+use crate::{Member, connect};
+
+/// The most connections to one port. One client gets at most half of them.
+const CONNECTIONS: usize = 1000;
+/// How long to wait before a port is tried again that something else on this host has.
+const TRY_AGAIN: Duration = Duration::from_secs(5);
+/// How long to wait if the process has no file descriptor for a new connection.
+const ACCEPT_AGAIN: Duration = Duration::from_millis(50);
+
+/// The ports that are open.
+struct Ports {
+    place: Arc<Member>,
+    /// Where clients connect to this server.
+    listen: Listen,
+    open: BTreeMap<NonZeroU16, Port>,
+    /// What this host reports about ports that cannot be opened.
+    warnings: watch::Sender<Vec<String>>,
+}
+
+struct Port {
+    target: Target,
+    /// The task that accepts connections, and owns them.
+    task: JoinSet<()>,
+}
+
+/// Starts the task that keeps the ports open until this server stops.
+pub fn keep_open(place: Arc<Member>, listen: Listen, warnings: watch::Sender<Vec<String>>) -> JoinHandle<()> {
+    let stop = place.backend.stop.clone();
+    let ports = Ports {
+        place,
+        listen,
+        open: BTreeMap::new(),
+        warnings,
+    };
+    task::spawn(async move {
+        tokio::select! {
+            () = stop.cancelled() => {}
+            () = ports.keep() => {}
+        }
+    })
+}
+
+impl Ports {
+    async fn keep(mut self) {
+        let mut revision = self.place.backend.cache.revision();
+        let mut known = BTreeMap::new();
+        let mut retry: Option<Instant> = None;
+        loop {
+            // Marked as seen before the view is read, so that any later change wakes this task.
+            revision.borrow_and_update();
+            let wanted = self.place.backend.cache.read(targets);
+            if wanted != known || retry.is_some_and(|retry| Instant::now() >= retry) {
+                let warnings = self.apply(&wanted).await;
+                retry = (!warnings.is_empty()).then(|| Instant::now() + TRY_AGAIN);
+                self.warn(warnings);
+                known = wanted;
+            }
+            tokio::select! {
+                changed = revision.changed() => if changed.is_err() { return },
+                () = sleep_until(retry.unwrap_or_else(Instant::now)), if retry.is_some() => {}
+            }
+        }
+    }
+
+    /// Closes and opens ports. Returns what cannot be opened, and why.
+    async fn apply(&mut self, wanted: &BTreeMap<NonZeroU16, Target>) -> Vec<String> {
+        let open = mem::take(&mut self.open).into_iter();
+        let (open, closed): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            open.partition(|(number, port)| wanted.get(number) == Some(&port.target));
+        self.open = open;
+        for mut port in closed.into_values() {
+            // Another VM may have the same port now.
+            port.task.shutdown().await;
+        }
+        let mut warnings = Vec::new();
+        for (number, target) in wanted {
+            if self.open.contains_key(number) {
+                continue;
+            }
+            match self.bind(*number).await {
+                Ok(listener) => {
+                    let mut task = JoinSet::new();
+                    task.spawn(task::boxed(accept(Arc::clone(&self.place), listener, *target)));
+                    self.open.insert(*number, Port { target: *target, task });
+                }
+                Err(error) => {
+                    let vm = self.place.backend.cache.read(|view| view.vm_name(target.vm));
+                    warnings.push(format!("cannot forward port {number} to VM {vm} on this host: {error}"));
+                }
+            }
+        }
+        warnings
+    }
+
+    async fn bind(&self, port: NonZeroU16) -> Result<TcpListener, BindError> {
+        let address = self.listen.with_port(port.get()).to_string();
+        Ok(transport::bind(&address).await?.into_inner())
+    }
+
+    fn warn(&self, warnings: Vec<String>) {
+        if *self.warnings.borrow() == warnings {
+            return;
+        }
+        for warning in &warnings {
+            tracing::warn!("{warning}");
+        }
+        self.warnings.send_replace(warnings);
+    }
+}
+
+/// Accepts the clients of one port.
+async fn accept(place: Arc<Member>, listener: TcpListener, target: Target) {
+    let stock = Stock::of(CONNECTIONS);
+    let mut connections = JoinSet::new();
+    loop {
+        let accepted = tokio::select! {
+            accepted = listener.accept() => accepted,
+            Some(_) = connections.join_next() => continue,
+        };
+        match accepted {
+            Ok((client, address)) => {
+                // A client that has too many connections sees that this one ends.
+                if let Some(permit) = stock.take(Some(address)) {
+                    connections.spawn(task::boxed(serve(Arc::clone(&place), permit, target, client)));
+                }
+            }
+            Err(error) => {
+                tracing::warn!(%error, "failed to accept a connection on a forwarded port");
+                sleep(ACCEPT_AGAIN).await;
+            }
+        }
+    }
+}
+
+/// Serves one client to its end. Its permit lasts until both sides have closed.
+async fn serve(place: Arc<Member>, _permit: Share, target: Target, client: TcpStream) {
+    transport::tune(&client);
+    let (sender, input) = mpsc::channel(QUEUE);
+    let ended = match connect::exposed(&place, client.peer_addr().ok(), target, ReceiverStream::new(input)).await {
+        Ok(output) => copy(client, sender, output).await.map_err(|error| error.to_string()),
+        Err(error) => Err(error.to_string()),
+    };
+    if let Err(error) = ended {
+        tracing::debug!(vm = %target.vm, port = %target.port, %error, "connection on a forwarded port closed");
+    }
+}
+
+/// Copies bytes both ways. Returns once both sides have closed, or one is gone.
+async fn copy(
+    client: impl AsyncRead + AsyncWrite,
+    guest: mpsc::Sender<ConnectRequest>,
+    output: impl Stream<Item = Result<ConnectResponse, Status>> + Unpin,
+) -> io::Result<()> {
+    let (from_client, to_client) = tokio::io::split(client);
+    future::try_join(receive(from_client, guest), send(to_client, output)).await?;
+    Ok(())
+}
+
+/// From the client to the guest, which sees the end when `guest` is dropped.
+async fn receive(mut client: impl AsyncRead + Unpin, guest: mpsc::Sender<ConnectRequest>) -> io::Result<()> {
+    let guest_left = || io::Error::from(io::ErrorKind::BrokenPipe);
+    let mut buffer = vec![0; PIECE_BYTES];
+    loop {
+        let count = tokio::select! {
+            () = guest.closed() => return Err(guest_left()),
+            count = client.read(&mut buffer) => count?,
+        };
+        if count == 0 {
+            return Ok(());
+        }
+        let piece = ConnectRequest {
+            data: buffer[..count].to_vec(),
+            ..ConnectRequest::default()
+        };
+        guest.send(piece).await.map_err(|_| guest_left())?;
+    }
+}
+
+async fn send(
+    mut client: impl AsyncWrite + Unpin,
+    mut guest: impl Stream<Item = Result<ConnectResponse, Status>> + Unpin,
+) -> io::Result<()> {
+    while let Some(piece) = guest.next().await {
+        let piece = piece.map_err(io::Error::other)?;
+        timeout(TAKEN_WITHIN, client.write_all(&piece.data)).await??;
+    }
+    client.shutdown().await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SOON: Duration = Duration::from_secs(10);
+
+    fn said(data: &[u8]) -> Result<ConnectResponse, Status> {
+        Ok(ConnectResponse { data: data.to_vec() })
+    }
+
+    async fn check_half_close(client_closes_first: bool) {
+        let (mut client, ours) = tokio::io::duplex(64);
+        let (to_guest, mut guest) = mpsc::channel(QUEUE);
+        let (guest_says, output) = mpsc::channel(QUEUE);
+        let copied = tokio::spawn(copy(ours, to_guest, ReceiverStream::new(output)));
+        let mut received = Vec::new();
+        if client_closes_first {
+            client.write_all(b"question").await.unwrap();
+            client.shutdown().await.unwrap();
+            assert_eq!(guest.recv().await.unwrap().data, b"question");
+            assert_eq!(guest.recv().await, None);
+            guest_says.send(said(b"answer")).await.unwrap();
+            drop(guest_says);
+            client.read_to_end(&mut received).await.unwrap();
+        } else {
+            guest_says.send(said(b"answer")).await.unwrap();
+            drop(guest_says);
+            client.read_to_end(&mut received).await.unwrap();
+            client.write_all(b"question").await.unwrap();
+            assert_eq!(guest.recv().await.unwrap().data, b"question");
+            drop(client);
+        }
+        assert_eq!(received, b"answer");
+        copied.await.unwrap().unwrap();
+    }
+
+    #[tokio::test]
+    async fn whoever_closes_first_still_receives() {
+        for client_closes_first in [true, false] {
+            timeout(SOON, check_half_close(client_closes_first)).await.unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn a_guest_that_is_gone_ends_the_connection_of_a_silent_client() {
+        let (_client, ours) = tokio::io::duplex(64);
+        let (to_guest, guest) = mpsc::channel(QUEUE);
+        drop(guest);
+        let copied = timeout(SOON, copy(ours, to_guest, futures::stream::pending()));
+        assert_eq!(copied.await.unwrap().unwrap_err().kind(), io::ErrorKind::BrokenPipe);
+    }
+}

@@ -1,0 +1,204 @@
+//! `plasmavmc.NetworkService`.
+
+pub mod exposed;
+
+use std::collections::BTreeMap;
+
+use plasmavmc_core::admission::subnets::{free_private, refuse_conflict, refuse_unknown_hosts};
+use plasmavmc_core::view::{ClusterView, Stored};
+use plasmavmc_proto::api;
+use plasmavmc_proto::api::network_service_server::NetworkService;
+use plasmavmc_proto::api::{
+    CreateNetworkRequest, DeleteNetworkRequest, DeleteNetworkResponse, ListNetworksRequest, ListNetworksResponse,
+    UpdateNetworkRequest,
+};
+use plasmavmc_proto::convert::network::network_from_api;
+use plasmavmc_store::{Key, TheCluster, Transaction};
+use plasmavmc_types::{CardName, Invalid, Network, NicNetwork, ShortName};
+use tonic::{Request, Response, Status};
+
+use crate::Api;
+use crate::backend::Backend;
+use crate::error::ApiError;
+
+pub(super) async fn list(backend: &Backend, stale: bool) -> Result<ListNetworksResponse, ApiError> {
+    if !stale {
+        backend.catch_up().await?;
+    }
+    let networks = backend.cache.read(|view| {
+        let networks = view.networks.values();
+        networks.map(|network| shown(view, &network.value)).collect()
+    });
+    Ok(ListNetworksResponse { networks })
+}
+
+/// The network, with the hosts that can connect VMs to it.
+fn shown(view: &ClusterView, network: &Network) -> api::Network {
+    let plugged = NicNetwork::Named(network.name.clone());
+    let hosts = view.hosts.values().filter_map(|host| {
+        let (record, heartbeat) = (host.record.as_ref()?, host.heartbeat.as_ref()?);
+        let (name, facts) = (record.value.name(), &heartbeat.value.facts);
+        view.has_network(name, facts, &plugged)
+            .then(|| (name.to_string(), view.card_for(name, facts, &network.name)))
+    });
+    let hosts: BTreeMap<String, Option<&CardName>> = hosts.collect();
+    let cards = hosts
+        .iter()
+        .filter_map(|(host, card)| Some((host.clone(), card.as_ref()?.to_string())));
+    api::Network {
+        cards: cards.collect(),
+        hosts: hosts.into_keys().collect(),
+        ..api::Network::from(network)
+    }
+}
+
+/// Writes a network, decided on the one that has its name now; `None` changes nothing.
+async fn change(
+    backend: &Backend,
+    name: &ShortName,
+    decide: impl Fn(&ClusterView, Option<&Stored<Network>>) -> Result<Option<Transaction>, ApiError> + Send + Sync,
+) -> Result<(), ApiError> {
+    backend
+        .change(|view| {
+            let known = view.networks.get(name);
+            let write = decide(view, known)?;
+            Ok(write.map(|write| write.expect_seen(Key::Network(name.clone()), known)))
+        })
+        .await
+}
+
+pub(super) async fn create(backend: &Backend, wanted: api::Network) -> Result<api::Network, ApiError> {
+    let name = ShortName::new(wanted.name.as_str())?;
+    change(backend, &name, |view, known| {
+        let network = read(view, wanted.clone())?;
+        match known {
+            Some(known) if known.value == network => return Ok(None),
+            Some(_) => return Err(ApiError::NetworkNameTaken(name.to_string())),
+            None => refuse_conflict(view, &network)?,
+        }
+        let write = Transaction::new().put(network);
+        // Writing the settings as well lets only one network be created at a time, so that none gets the number, the
+        // subnet or the VLAN of another.
+        let settings = view.config.get(&TheCluster);
+        Ok(Some(write.expect_seen(Key::CONFIG, settings).put(view.settings())))
+    })
+    .await?;
+    find(backend, &name).ok_or(ApiError::NetworkNotFound(wanted.name))
+}
+
+/// Reads a network. What the cluster chose for the one that has its name stays.
+pub(super) fn read(view: &ClusterView, wanted: api::Network) -> Result<Network, Invalid> {
+    let known = view.networks.iter().find(|(name, _)| name.as_str() == wanted.name);
+    let free = || match known.and_then(|(_, known)| known.value.private()) {
+        Some(private) => Ok(private.clone()),
+        None => free_private(view),
+    };
+    network_from_api(wanted, free)
+}
+
+/// The request that changes the bridges of one network to those of another.
+pub(super) fn update_between(old: &api::Network, new: &api::Network) -> UpdateNetworkRequest {
+    let removed = old.bridges.keys().map(|host| (host.clone(), String::new()));
+    UpdateNetworkRequest {
+        name: new.name.clone(),
+        bridge: new.bridge.clone(),
+        bridges: removed.chain(new.bridges.clone()).collect(),
+    }
+}
+
+fn find(backend: &Backend, name: &ShortName) -> Option<api::Network> {
+    backend.cache.read(|view| {
+        let network = view.networks.get(name)?;
+        Some(shown(view, &network.value))
+    })
+}
+
+/// Changes what the request names, so that two callers do not undo each other's changes.
+pub(super) async fn update(backend: &Backend, request: UpdateNetworkRequest) -> Result<api::Network, ApiError> {
+    let unknown = || ApiError::NetworkNotFound(request.name.clone());
+    let name = ShortName::new(request.name.as_str()).map_err(|_| unknown())?;
+    change(backend, &name, |view, known| {
+        let known = &known.ok_or_else(unknown)?.value;
+        if known.private().is_some() {
+            let problem = format!(
+                "cannot be set: network {name} is a private (NAT) network, whose bridge is \
+                 managed automatically"
+            );
+            return Err(ApiError::Field {
+                field: "bridge".to_owned(),
+                problem,
+            });
+        }
+        let mut next = api::Network::from(known);
+        if !request.bridge.is_empty() {
+            next.bridge.clone_from(&request.bridge);
+        }
+        for (host, bridge) in &request.bridges {
+            match bridge.as_str() {
+                "" => next.bridges.remove(host),
+                _ => next.bridges.insert(host.clone(), bridge.clone()),
+            };
+        }
+        let next = network_from_api(next, || free_private(view))?;
+        refuse_unknown_hosts(view, &next, Some(known))?;
+        Ok((next != *known).then(|| Transaction::new().put(next)))
+    })
+    .await?;
+    find(backend, &name).ok_or_else(unknown)
+}
+
+pub(super) async fn delete(backend: &Backend, name: &str) -> Result<(), ApiError> {
+    let unknown = || ApiError::NetworkNotFound(name.to_owned());
+    let network = ShortName::new(name).map_err(|_| unknown())?;
+    change(backend, &network, |view, known| {
+        known.ok_or_else(unknown)?;
+        match user_of(view, &network) {
+            Some(vm) => Err(ApiError::NetworkInUse {
+                network: network.to_string(),
+                vm,
+            }),
+            None => Ok(Some(Transaction::new().delete(Key::Network(network.clone())))),
+        }
+    })
+    .await
+}
+
+/// A VM that uses this network.
+fn user_of(view: &ClusterView, network: &ShortName) -> Option<String> {
+    let mut records = view.vm_records().filter(|record| !record.is_deleted());
+    let uses = |network_of_nic: &NicNetwork| matches!(network_of_nic, NicNetwork::Named(name) if name == network);
+    let user = records.find(|record| record.spec().nics.iter().any(|nic| uses(&nic.network)));
+    user.map(|record| record.spec().name.to_string())
+}
+
+#[tonic::async_trait]
+impl NetworkService for Api {
+    async fn list_networks(
+        &self,
+        request: Request<ListNetworksRequest>,
+    ) -> Result<Response<ListNetworksResponse>, Status> {
+        Ok(Response::new(
+            list(&self.backend(&request)?, request.get_ref().stale).await?,
+        ))
+    }
+
+    async fn create_network(&self, request: Request<CreateNetworkRequest>) -> Result<Response<api::Network>, Status> {
+        let backend = self.backend(&request)?;
+        let network = request.into_inner().network.unwrap_or_default();
+        Ok(Response::new(create(&backend, network).await?))
+    }
+
+    async fn update_network(&self, request: Request<UpdateNetworkRequest>) -> Result<Response<api::Network>, Status> {
+        Ok(Response::new(
+            update(&self.backend(&request)?, request.into_inner()).await?,
+        ))
+    }
+
+    async fn delete_network(
+        &self,
+        request: Request<DeleteNetworkRequest>,
+    ) -> Result<Response<DeleteNetworkResponse>, Status> {
+        delete(&self.backend(&request)?, &request.get_ref().name).await?;
+        Ok(Response::new(DeleteNetworkResponse {}))
+    }
+}

@@ -1,0 +1,4 @@
+//! Authentication and authorization.
+
+pub mod login;
+pub mod user;

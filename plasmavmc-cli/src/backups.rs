@@ -1,0 +1,429 @@
+//! `plasmavmc backup`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use jiff::tz::TimeZone;
+use plasmavmc_proto::api::vm::State;
+use plasmavmc_proto::api::{
+    AddBackupTargetRequest, AddBackupTargetResponse, AgentPolicy, BackupPlan, BackupState, CheckBackupTargetRequest,
+    ConfirmBackupKeyRequest, CreateBackupRequest, DeleteBackupPlanRequest, DeleteBackupRequest,
+    GetBackupSettingsRequest, ListBackupStatesRequest, ListBackupsRequest, Operation, RemoveBackupTargetRequest,
+    RestoreBackupRequest, RestoreSettingsRequest, StartVmRequest, TestBackupRequest, VmBackup,
+};
+
+use crate::args::{
+    AccessArgs, BackupCommand, Milestone, PlanArgs, PlanCommand, RestoreArgs, TargetCommand, WaitArgs, WhichBackup,
+};
+use crate::context::Context;
+use crate::failure::{Exit, Failure, subject_of};
+use crate::show::{age, backups_table, now_ms, plans_table, short_id, states_table, targets_table};
+use crate::vms::{confirm, current, reach, read_text, snapshots};
+use crate::{password, progress};
+
+/// The name of the target of a cluster that is restored, unless another one is given.
+const USUAL_TARGET: &str = "backups";
+/// A temporary VM has this label, with its id as the value.
+const OPEN_LABEL: &str = "backup-open";
+
+pub async fn run(context: &Context, command: BackupCommand) -> Result<(), Failure> {
+    let (client, screen) = (&context.client, &context.screen);
+    match command {
+        BackupCommand::Target(command) => target(context, command).await,
+        BackupCommand::Plan(command) => plan(context, command).await,
+        BackupCommand::Status => {
+            let states = states(context).await?;
+            screen.list(&states, || states_table(&states, screen.colours, now_ms()))
+        }
+        BackupCommand::Create { vms, all, target, wait } => create(context, vms, all, &target.target, wait).await,
+        BackupCommand::List { vm, target } => {
+            let backups = list(context, vm.unwrap_or_default(), target.target).await?;
+            screen.list(&backups, || backups_table(&backups, screen.colours, now_ms()))
+        }
+        BackupCommand::Test { vm, target, wait } => {
+            let request = TestBackupRequest {
+                id: vm.clone(),
+                target: target.target,
+                request_id: context.request_id(),
+            };
+            finish(
+                context,
+                client.ask(&format!("test the backup of vm {vm}"), request).await?,
+                wait,
+            )
+            .await
+        }
+        BackupCommand::Restore(args) => restore(context, args).await,
+        BackupCommand::Open(which) => open(context, &which).await,
+        BackupCommand::RestoreCluster {
+            from,
+            target,
+            access,
+            no_start,
+        } => {
+            let name = target
+                .or(from.as_ref().map(|_| USUAL_TARGET.to_owned()))
+                .unwrap_or_default();
+            if let Some(url) = from {
+                add_target(context, name.clone(), url, access).await?;
+            }
+            restore_cluster(context, name, !no_start).await
+        }
+        BackupCommand::Delete { backup, target, yes } => {
+            if !yes {
+                confirm(&format!("Permanently delete backup {backup}?"))?;
+            }
+            let request = DeleteBackupRequest {
+                id: backup.clone(),
+                target: target.target,
+            };
+            client.ask_patiently("delete the backup", request).await?;
+            screen.note(&format!("deleted backup {backup}"));
+            Ok(())
+        }
+    }
+}
+
+async fn finish(context: &Context, operation: Operation, wait: WaitArgs) -> Result<(), Failure> {
+    progress::finish(context, operation, wait, |ended| {
+        format!("{}: {}", subject_of(ended), ended.step)
+    })
+    .await
+}
+
+async fn states(context: &Context) -> Result<Vec<BackupState>, Failure> {
+    let request = ListBackupStatesRequest::default();
+    Ok(context.client.ask("get the backup status", request).await?.states)
+}
+
+async fn list(context: &Context, id: String, target: String) -> Result<Vec<VmBackup>, Failure> {
+    let request = ListBackupsRequest { id, target };
+    Ok(context.client.ask_patiently("list the backups", request).await?.backups)
+}
+
+/// Goes on after a failure, and fails at the end. A single failure is returned as it is.
+async fn each<T>(
+    context: &Context,
+    items: Vec<(String, T)>,
+    work: impl AsyncFn(&str, T) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let (is_single, mut failed) = (items.len() == 1, Vec::new());
+    for (vm, item) in items {
+        match work(&vm, item).await {
+            Ok(()) => {}
+            Err(failure) if is_single || failure.exit() == Exit::Interrupted => return Err(failure),
+            Err(failure) => {
+                context.screen.failure(&failure);
+                failed.push(vm);
+            }
+        }
+    }
+    if failed.is_empty() {
+        return Ok(());
+    }
+    let (what, exit) = (format!("failed for {}", failed.join(", ")), Exit::Failed);
+    Err(Failure::Backups { what, exit })
+}
+
+async fn create(
+    context: &Context,
+    mut vms: Vec<String>,
+    all: bool,
+    target: &str,
+    wait: WaitArgs,
+) -> Result<(), Failure> {
+    if all {
+        let names: BTreeSet<String> = states(context).await?.into_iter().map(|state| state.vm_name).collect();
+        vms.extend(names);
+    }
+    let back_up = async |vm: &str, ()| {
+        let request = CreateBackupRequest {
+            id: vm.to_owned(),
+            target: target.to_owned(),
+            request_id: context.request_id_for(vm),
+        };
+        match context.client.ask(&format!("back up vm {vm}"), request).await {
+            // It has never run.
+            Err(Failure::Answered { answer, .. }) if all && answer.reason == "NO_DISKS" => Ok(()),
+            begun => finish(context, begun?, wait).await,
+        }
+    };
+    each(context, vms.into_iter().map(|vm| (vm, ())).collect(), back_up).await
+}
+
+/// The backup that is meant, and whether its VM still exists.
+async fn find(context: &Context, which: &WhichBackup) -> Result<(VmBackup, bool), Failure> {
+    let vm = &which.vm;
+    let backups = list(context, vm.clone(), which.target.target.clone()).await?;
+    let existing = match current(context, "get the VM", vm).await {
+        Err(failure) if failure.exit() == Exit::NotFound => None,
+        found => Some(found?.id),
+    };
+    let is_meant = |backup: &VmBackup| {
+        let id = which.backup.as_ref();
+        id.is_none_or(|id| !id.is_empty() && backup.id.starts_with(id))
+    };
+    // An earlier VM may have had the same name.
+    let exists = |backup: &VmBackup| existing.as_ref() == Some(&backup.vm_id);
+    let best = backups.into_iter().filter(is_meant).max_by_key(exists);
+    let backup = best.ok_or_else(|| Failure::Backups {
+        what: format!("backup of {vm} not found: 'plasmavmc backup list' shows the available backups"),
+        exit: Exit::NotFound,
+    })?;
+    let (id, age, exists) = (
+        short_id(&backup.id),
+        age(now_ms(), backup.created_at_ms),
+        exists(&backup),
+    );
+    context
+        .screen
+        .note(&format!("backup {id} of {} is {age} old", backup.vm_name));
+    Ok((backup, exists))
+}
+
+async fn restore(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
+    let (vm, (backup, exists)) = (&args.which.vm, find(context, &args.which).await?);
+    if exists && args.new_name.is_none() && !args.yes {
+        snapshots::warn_of_undo(context, vm, &snapshots::all(context, vm).await?);
+        confirm(&format!(
+            "Replace the disks and snapshots of {vm} with this backup? (--as NAME restores to a \
+             new VM instead.)"
+        ))?;
+    }
+    let request = RestoreBackupRequest {
+        replaces: if exists { backup.vm_id } else { String::new() },
+        host_is_dead: args.host_is_dead,
+        id: backup.id,
+        target: backup.target,
+        new_name: args.new_name.unwrap_or_default(),
+        host: args.host.unwrap_or_default(),
+        start: args.start,
+        request_id: context.request_id(),
+        temporary: false,
+    };
+    let operation = context
+        .client
+        .ask_patiently(&format!("restore vm {vm}"), request)
+        .await?;
+    progress::finish(context, operation, args.wait, restored).await
+}
+
+/// Prints only the name of the temporary VM on standard output.
+async fn open(context: &Context, which: &WhichBackup) -> Result<(), Failure> {
+    let (backup, _) = find(context, which).await?;
+    let name = format!("backup-{}", short_id(&backup.id));
+    let vm = match current(context, "get the VM", &name).await {
+        Err(failure) if failure.exit() == Exit::NotFound => {
+            let request = RestoreBackupRequest {
+                id: backup.id,
+                target: backup.target,
+                new_name: name.clone(),
+                temporary: true,
+                request_id: context.request_id(),
+                ..RestoreBackupRequest::default()
+            };
+            let begun = context.client.ask_patiently("open the backup", request).await?;
+            context.screen.note(&progress::to_end(context, begun).await?.step);
+            current(context, "get the VM", &name).await?
+        }
+        open_already => open_already?,
+    };
+    let spec = vm.spec.clone().unwrap_or_default();
+    if spec.labels.get(OPEN_LABEL) != Some(&vm.id) {
+        return Err(Failure::Usage(format!(
+            "another VM named {name} already exists: rename it first"
+        )));
+    }
+    // It may have been shut down since it was opened.
+    if matches!(vm.state(), State::Stopped | State::Failed) {
+        let start = StartVmRequest {
+            id: vm.id.clone(),
+            ..StartVmRequest::default()
+        };
+        let starting = context.client.ask(&format!("start vm {name}"), start).await?;
+        progress::to_end(context, starting).await?;
+    }
+    context.screen.note(&format!(
+        "  browse files:    plasmavmc guest exec {name} -- ls /etc\n  \
+         copy a file:     plasmavmc guest cp {name}:/etc/fstab .\n  \
+         without agent:   plasmavmc vm console {name}\n  \
+         when done:       plasmavmc vm delete {name} --force"
+    ));
+    if spec.agent() != AgentPolicy::None {
+        reach(context, &name, Milestone::Agent).await?;
+    }
+    context.screen.one(&vm, || name.clone())
+}
+
+fn restored(ended: &Operation) -> String {
+    format!("restored {}: {}", ended.vm_name, ended.step)
+}
+
+async fn restore_cluster(context: &Context, target: String, starts: bool) -> Result<(), Failure> {
+    let request = RestoreSettingsRequest { name: target.clone() };
+    let answer = context.client.ask_patiently("restore the settings", request).await?;
+    answer.notes.iter().for_each(|note| context.screen.note(note));
+    let (vms, lost): (Vec<_>, Vec<_>) = answer.vms.into_iter().partition(|vm| !vm.backup.is_empty());
+    for vm in lost {
+        context
+            .screen
+            .note(&format!("skipping VM {}: no backup found in this target", vm.name));
+    }
+    let restore = async |name: &str, vm: plasmavmc_proto::api::MissingVm| {
+        let request = RestoreBackupRequest {
+            id: vm.backup,
+            target: target.clone(),
+            start: starts && vm.was_on,
+            request_id: context.request_id_for(name),
+            ..RestoreBackupRequest::default()
+        };
+        let operation = context
+            .client
+            .ask_patiently(&format!("restore vm {name}"), request)
+            .await?;
+        progress::finish(context, operation, WaitArgs { no_wait: false }, restored).await
+    };
+    each(
+        context,
+        vms.into_iter().map(|vm| (vm.name.clone(), vm)).collect(),
+        restore,
+    )
+    .await?;
+    context
+        .screen
+        .note("restore complete: the cluster has all objects in the backups");
+    Ok(())
+}
+
+async fn add_target(
+    context: &Context,
+    name: String,
+    url: String,
+    access: AccessArgs,
+) -> Result<AddBackupTargetResponse, Failure> {
+    let read = |file: &Option<PathBuf>| file.as_deref().map(read_text).transpose();
+    let mut credentials = BTreeMap::new();
+    if url.starts_with("s3:") {
+        for (name, variable) in [
+            ("access_key_id", "AWS_ACCESS_KEY_ID"),
+            ("secret_access_key", "AWS_SECRET_ACCESS_KEY"),
+            ("region", "AWS_DEFAULT_REGION"),
+        ] {
+            credentials.extend(std::env::var(variable).map(|value| (name.to_owned(), value)));
+        }
+    } else if url.starts_with("sftp:") {
+        let (Some(key), Some(hosts)) = (read(&access.ssh_key)?, read(&access.known_hosts)?) else {
+            return Err(Failure::Usage(
+                "SFTP requires --ssh-key and --known-hosts; get the host keys with 'ssh-keyscan \
+                 HOST'"
+                    .to_owned(),
+            ));
+        };
+        credentials.extend([("ssh_key".to_owned(), key), ("known_hosts".to_owned(), hosts)]);
+    }
+    let key = read(&access.key_file)?.map(|key| key.trim().to_owned());
+    if key.as_deref() == Some("") {
+        return Err(Failure::Usage("the key file is empty".to_owned()));
+    }
+    let request = AddBackupTargetRequest {
+        name,
+        url,
+        key: key.unwrap_or_default(),
+        credentials,
+        is_append_only: access.append_only,
+    };
+    context.client.ask_patiently("add the backup target", request).await
+}
+
+async fn target(context: &Context, command: TargetCommand) -> Result<(), Failure> {
+    let (client, screen) = (&context.client, &context.screen);
+    match command {
+        TargetCommand::Add { name, url, access } => {
+            let added = add_target(context, name.clone(), url, access).await?;
+            if added.key.is_empty() {
+                return screen.one(&added, || format!("added backup target {name}"));
+            }
+            screen.note(&format!(
+                "Created backup target {name}. Its encryption key is shown only once:"
+            ));
+            screen.one(&added, || added.key.clone())?;
+            screen.note(&format!(
+                "If this cluster is lost, the backups cannot be read without this key. Store it \
+                 outside the cluster, then run:\n  \
+                 plasmavmc backup target confirm {name}\n  \
+                 plasmavmc backup plan set nightly"
+            ));
+        }
+        TargetCommand::Confirm { name } => {
+            let key = password::read("Enter your saved copy of the key: ")?.trim().to_owned();
+            client
+                .ask("confirm the key", ConfirmBackupKeyRequest { name, key })
+                .await?;
+            screen.note("key confirmed");
+        }
+        TargetCommand::List => {
+            let targets = client
+                .ask("list backup targets", GetBackupSettingsRequest {})
+                .await?
+                .targets;
+            screen.list(&targets, || targets_table(&targets, screen.colours))?;
+        }
+        TargetCommand::Check { name, read_data, wait } => {
+            let request = CheckBackupTargetRequest {
+                name,
+                reads_data: read_data,
+            };
+            finish(context, client.ask("check the backup target", request).await?, wait).await?;
+        }
+        TargetCommand::Remove { name, yes } => {
+            if !yes {
+                confirm(&format!(
+                    "Remove backup target {name}? You will need your saved key to access its \
+                     backups again."
+                ))?;
+            }
+            client
+                .ask("remove the backup target", RemoveBackupTargetRequest { name })
+                .await?;
+            screen.note("removed the backup target; its repository is unchanged");
+        }
+    }
+    Ok(())
+}
+
+fn plan_of(args: PlanArgs) -> BackupPlan {
+    BackupPlan {
+        name: args.name,
+        target: args.target.target,
+        vms: args.vms,
+        labels: args.labels.into_iter().collect(),
+        every_s: args.every.as_secs(),
+        at_s: args.at,
+        time_zone: args
+            .time_zone
+            .unwrap_or_else(|| TimeZone::system().iana_name().unwrap_or_default().to_owned()),
+        keep_last: args.keep_last,
+        keep_daily: args.keep_daily,
+        keep_weekly: args.keep_weekly,
+        keep_monthly: args.keep_monthly,
+        keep_yearly: args.keep_yearly,
+        test_every_s: if args.no_test { 0 } else { args.test_every.as_secs() },
+        at_once: args.at_once,
+    }
+}
+
+async fn plan(context: &Context, command: PlanCommand) -> Result<(), Failure> {
+    let client = &context.client;
+    let settings = match command {
+        PlanCommand::Set(args) => client.ask("set the backup plan", plan_of(args)).await?,
+        PlanCommand::List => client.ask("list backup plans", GetBackupSettingsRequest {}).await?,
+        PlanCommand::Delete { name } => {
+            client
+                .ask("delete the backup plan", DeleteBackupPlanRequest { name })
+                .await?
+        }
+    };
+    context
+        .screen
+        .list(&settings.plans, || plans_table(&settings.plans, context.screen.colours))
+}

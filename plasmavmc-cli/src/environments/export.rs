@@ -1,0 +1,475 @@
+//! Prints objects of the cluster as a file that applies without a change. Leaves out what the cluster has chosen.
+
+use std::collections::BTreeMap;
+
+use plasmavmc_proto::api::disk_location::Location;
+use plasmavmc_proto::api::{
+    BackingImage, Image, ListImagesRequest, ListNetworksRequest, ListOffersRequest, ListVmsRequest, Network, Vm, VmSpec,
+};
+use plasmavmc_types::ImageDigest;
+
+use super::read::{NAMED, REPORTED};
+use super::usual::without_usual;
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::fields::{Described, Mapping, Node, chosen, descriptor, node_of};
+use crate::parse::{format_of_file, show_size_mb};
+use crate::show::{print, printable};
+use crate::vms::all_vms;
+
+const KINDS: [&str; 3] = ["vm", "network", "image"];
+const NO_SCRIPTS: &str = "scripts omitted: the cluster does not store their contents";
+
+pub async fn export(context: &Context, objects: &[String]) -> Result<(), Failure> {
+    let mut wanted = Wanted::read(objects).map_err(Failure::Usage)?;
+    let client = &context.client;
+    let images = client
+        .ask("list images", ListImagesRequest { stale: false })
+        .await?
+        .images;
+    let offers = client.ask("list images", ListOffersRequest {}).await?.offers;
+    let networks = client
+        .ask("list networks", ListNetworksRequest { stale: false })
+        .await?;
+    let vms = all_vms(context, ListVmsRequest::default()).await?;
+    let is_offered = |image: &Image| offers.iter().any(|offer| offer.name == image.name);
+    let mut file = Exported::default();
+    for image in images.iter().filter(|image| wanted.takes("image", &image.name)) {
+        file.add_image(image, is_offered(image));
+    }
+    for network in networks
+        .networks
+        .iter()
+        .filter(|network| wanted.takes("network", &network.name))
+    {
+        file.networks
+            .insert(network.name.as_str().into(), network_node(network));
+    }
+    let names: BTreeMap<&str, &str> = vms.iter().map(|vm| (vm.id.as_str(), vm.name.as_str())).collect();
+    for vm in vms.iter().filter(|vm| !vm.deleting && wanted.takes("vm", &vm.name)) {
+        file.vms.insert(vm.name.as_str().into(), vm_node(vm, &names));
+    }
+    match wanted.left() {
+        Some(missing) => Err(Failure::Usage(format!("{missing} not found"))),
+        None => print(&file.written()),
+    }
+}
+
+/// Which objects to print: all, or those that were named and have not been found yet.
+struct Wanted(Option<Vec<(String, String)>>);
+
+impl Wanted {
+    fn read(objects: &[String]) -> Result<Self, String> {
+        let mut named = Vec::new();
+        for pair in objects.chunks(2) {
+            match pair {
+                [kind, name] if KINDS.contains(&kind.as_str()) => named.push((kind.clone(), name.clone())),
+                _ => {
+                    return Err(format!(
+                        "invalid object {:?}; expected a kind and a name, such as vm web, network \
+                         lan or image mine",
+                        pair.join(" ")
+                    ));
+                }
+            }
+        }
+        Ok(Self((!named.is_empty()).then_some(named)))
+    }
+
+    fn takes(&mut self, kind: &str, name: &str) -> bool {
+        let Some(left) = &mut self.0 else {
+            return true;
+        };
+        let before = left.len();
+        left.retain(|(known, wanted)| known != kind || wanted != name);
+        left.len() < before
+    }
+
+    fn left(self) -> Option<String> {
+        let (kind, name) = self.0?.into_iter().next()?;
+        Some(format!("{kind} {name}"))
+    }
+}
+
+#[derive(Debug, Default)]
+struct Exported {
+    /// What cannot be declared.
+    remarks: Vec<String>,
+    images: Mapping,
+    networks: Mapping,
+    vms: Mapping,
+}
+
+impl Exported {
+    fn add_image(&mut self, image: &Image, is_offered: bool) {
+        let mut fields = Mapping::new();
+        // Limited users do not see the source.
+        if !is_offered && !image.source.is_empty() {
+            if !image.source.contains("://") {
+                let remark = format!(
+                    "image {} came from {} and must be added again",
+                    image.name, image.source
+                );
+                self.remarks.push(printable(&remark));
+                return;
+            }
+            fields.insert("url".into(), image.source.as_str().into());
+            if !image.user.is_empty() {
+                fields.insert("user".into(), image.user.as_str().into());
+            }
+            if image.iso {
+                fields.insert("format".into(), "iso".into());
+            } else if format_of_file(&image.source).is_err() {
+                // The cluster does not keep the format. Nearly all of these files have this one.
+                fields.insert("format".into(), "qcow2".into());
+            }
+        }
+        self.images.insert(image.name.as_str().into(), Node::Mapping(fields));
+    }
+
+    fn written(mut self) -> String {
+        if !self.vms.is_empty() {
+            self.remarks.push(NO_SCRIPTS.to_owned());
+        }
+        let sections = [("images", self.images), ("networks", self.networks), ("vms", self.vms)];
+        let sections = sections.into_iter().filter(|(_, objects)| !objects.is_empty());
+        let file: Mapping = sections
+            .map(|(name, objects)| (name.into(), Node::Mapping(objects)))
+            .collect();
+        let remarks: String = self.remarks.iter().map(|remark| format!("# {remark}\n")).collect();
+        format!("{remarks}{}", serde_yaml_ng::to_string(&file).unwrap_or_default())
+    }
+}
+
+fn network_node(network: &Network) -> Node {
+    let mut fields = fields_of(network);
+    fields.retain(|name, _| {
+        !name
+            .as_str()
+            .is_some_and(|name| name == "name" || REPORTED.contains(&name))
+    });
+    Node::Mapping(fields)
+}
+
+/// `names` has the name of each VM by its id, as specifications refer to others by id.
+fn vm_node(vm: &Vm, names: &BTreeMap<&str, &str>) -> Node {
+    let mut spec = vm.spec.clone().unwrap_or_default();
+    name_others(&mut spec, names);
+    let has_image = spec.disks.iter().any(|disk| !disk.image.is_empty());
+    let has_disc = spec.cdroms.iter().any(|drive| !drive.iso.is_empty());
+    for drive in spec.cdroms.iter_mut().filter(|drive| !drive.iso.is_empty()) {
+        drive.image = None;
+    }
+    // A clone is backed by a copy of its original, which only this cluster has.
+    let is_image_file = |backing: &BackingImage| {
+        let location = backing.location.as_ref().and_then(|it| it.location.as_ref());
+        matches!(location, Some(Location::Volume(file)) if file.volume.starts_with(ImageDigest::VOLUME_PREFIX))
+    };
+    for disk in spec
+        .disks
+        .iter_mut()
+        .filter(|disk| !disk.image.is_empty() || disk.backing.iter().all(is_image_file))
+    {
+        disk.backing.clear();
+    }
+    for card in &mut spec.nics {
+        card.mac.clear();
+        card.address.clear();
+    }
+    let mut fields = declared_fields(&without_usual(&spec), &vm.name);
+    // Without these words, such a VM would get a card and a user.
+    if (has_image || has_disc) && spec.nics.is_empty() {
+        fields.insert("nics".into(), Node::Mapping(Mapping::new()));
+    }
+    if has_image && spec.cloud_init.is_none() {
+        fields.insert("cloud_init".into(), Node::Null);
+    }
+    if !vm.power_on {
+        fields.insert("powered_off".into(), true.into());
+    }
+    Node::Mapping(fields)
+}
+
+/// The fields that a file has below the name of a VM or of something that belongs to it. `vm` is the name of the VM.
+pub fn declared_fields<M: Described>(message: &M, vm: &str) -> Mapping {
+    let mut fields = fields_of(message);
+    fields.shift_remove("name");
+    for list in NAMED {
+        if let Some(Node::Sequence(items)) = fields.get(list) {
+            let named = by_name(items, vm);
+            fields.insert(list.into(), named);
+        }
+    }
+    fields
+}
+
+fn name_others(spec: &mut VmSpec, names: &BTreeMap<&str, &str>) {
+    let name = |id: &mut String| {
+        if let Some(name) = names.get(id.as_str()) {
+            *id = (*name).to_owned();
+        }
+    };
+    spec.depends_on.iter_mut().for_each(|needed| name(&mut needed.vm));
+    if let Some(affinity) = &mut spec.affinity {
+        let others = affinity.apart_from.iter_mut().chain(&mut affinity.together_with);
+        let others = others.chain(&mut affinity.prefer_apart_from);
+        others.chain(&mut affinity.prefer_together_with).for_each(name);
+    }
+}
+
+fn by_name(items: &[Node], vm: &str) -> Node {
+    let named = items.iter().filter_map(|item| {
+        let mut fields = item.as_mapping()?.clone();
+        let name = fields.shift_remove("name")?;
+        // The place that a disk has if a file names none.
+        let usual = format!("{vm}-{}", name.as_str()?);
+        let volume = fields.get("location").and_then(|location| location.get("volume"));
+        let is_usual = volume.is_some_and(|volume| {
+            volume.get("pool") == Some(&"default".into()) && volume.get("volume") == Some(&usual.as_str().into())
+        });
+        if is_usual {
+            fields.shift_remove("location");
+        }
+        Some((name, Node::Mapping(fields)))
+    });
+    Node::Mapping(named.collect())
+}
+
+fn fields_of<M: Described>(message: &M) -> Mapping {
+    let chosen = descriptor(M::NAME).map(|of| chosen(&node_of(message), &of));
+    match chosen.map(with_units) {
+        Some(Node::Mapping(fields)) => fields,
+        _ => Mapping::new(),
+    }
+}
+
+/// Sizes as people write them.
+fn with_units(node: Node) -> Node {
+    match node {
+        Node::Mapping(fields) => {
+            let fields = fields.into_iter().map(|(name, value)| {
+                let is_size = name.as_str().is_some_and(|name| name.ends_with("_mb"));
+                let value = match value.as_u64().filter(|_| is_size) {
+                    Some(mb) => show_size_mb(mb).into(),
+                    None => with_units(value),
+                };
+                (name, value)
+            });
+            Node::Mapping(fields.collect())
+        }
+        Node::Sequence(items) => items.into_iter().map(with_units).collect(),
+        other => other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use plasmavmc_proto::api::{
+        Affinity, BackingImage, CloudInit, CreateVmRequest, Dependency, Disk, DiskLocation, HaPolicy, Nic, Volume,
+        disk_location, nic,
+    };
+    use plasmavmc_proto::convert::spec::spec_from_api;
+    use prost::Message;
+
+    use super::*;
+    use crate::environments::files::Source;
+    use crate::environments::read::declared;
+    use crate::environments::tree::parse;
+
+    fn web() -> VmSpec {
+        let volume = |pool: &str, volume: &str| {
+            let (pool, volume) = (pool.to_owned(), volume.to_owned());
+            let location = disk_location::Location::Volume(Volume { pool, volume });
+            Some(DiskLocation {
+                location: Some(location),
+            })
+        };
+        let root = Disk {
+            name: "root".to_owned(),
+            location: volume("default", "web-root"),
+            size_mb: 10_240,
+            image: "debian-12".to_owned(),
+            ..Disk::default()
+        };
+        let data = Disk {
+            name: "data".to_owned(),
+            location: volume("nas", "web-data"),
+            size_mb: 1500,
+            ..Disk::default()
+        };
+        VmSpec {
+            name: "web".to_owned(),
+            vcpus: 2,
+            memory_mb: 2048,
+            disks: vec![root, data],
+            nics: vec![Nic {
+                name: "net0".to_owned(),
+                network: Some(nic::Network::Named("private".to_owned())),
+                ..Nic::default()
+            }],
+            rng: Some(false),
+            priority: Some(0),
+            ha: HaPolicy::Off.into(),
+            depends_on: vec![Dependency {
+                vm: "db".to_owned(),
+                until: 1,
+            }],
+            affinity: Some(Affinity {
+                apart_from: vec!["db".to_owned()],
+                ..Affinity::default()
+            }),
+            cloud_init: Some(CloudInit {
+                user: "me".to_owned(),
+                user_data: "#!/bin/sh\necho 'a: b'\n".to_owned(),
+                ..CloudInit::default()
+            }),
+            ..VmSpec::default()
+        }
+    }
+
+    /// The VM as the cluster has it, with what it chose.
+    fn stored(mut spec: VmSpec) -> Vm {
+        spec.depends_on
+            .iter_mut()
+            .for_each(|needed| needed.vm = "id-db".to_owned());
+        if let Some(affinity) = &mut spec.affinity {
+            affinity.apart_from = vec!["id-db".to_owned()];
+        }
+        if let Some(root) = spec.disks.first_mut() {
+            root.backing = vec![BackingImage::default()];
+        }
+        if let Some(card) = spec.nics.first_mut() {
+            card.mac = "52:54:00:00:00:01".to_owned();
+            card.address = "10.90.0.2".to_owned();
+        }
+        Vm {
+            name: spec.name.clone(),
+            spec: Some(spec),
+            power_on: true,
+            ..Vm::default()
+        }
+    }
+
+    fn exported(vm: &Vm) -> String {
+        let names = BTreeMap::from([("id-db", "db")]);
+        let mut file = Exported::default();
+        file.vms.insert(vm.name.as_str().into(), vm_node(vm, &names));
+        file.written()
+    }
+
+    fn read_back(text: &str) -> CreateVmRequest {
+        let source = Source {
+            documents: parse(&"a.yaml".into(), text, &|_| Err(String::new())).unwrap(),
+            mistakes: Vec::new(),
+            usual_name: Some("a".to_owned()),
+        };
+        let mut declared = declared(source).unwrap().environment;
+        declared.vms.remove(0).vm.unwrap()
+    }
+
+    #[test]
+    fn an_exported_vm_reads_back_as_it_was_declared() {
+        let without_guest = VmSpec {
+            nics: Vec::new(),
+            cloud_init: None,
+            ..web()
+        };
+        for spec in [web(), without_guest] {
+            let text = exported(&stored(spec.clone()));
+            let vm = read_back(&text);
+            let wanted = CreateVmRequest {
+                name: spec.name,
+                vcpus: spec.vcpus,
+                memory_mb: spec.memory_mb,
+                disks: spec.disks,
+                nics: spec.nics,
+                rng: spec.rng,
+                priority: spec.priority,
+                ha: spec.ha,
+                depends_on: spec.depends_on,
+                affinity: spec.affinity,
+                cloud_init: spec.cloud_init,
+                ..CreateVmRequest::default()
+            };
+            assert_eq!(vm, wanted, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_vm_with_all_defaults_is_exported_without_them_and_stays_the_same() {
+        let as_stored = |mut spec: VmSpec| {
+            let vm = plasmavmc_types::VmId::from_uuid(uuid::Uuid::from_u128(7));
+            let mac = || plasmavmc_types::MacAddress::new([0x52, 0x54, 0, 0, 0, 1]).unwrap();
+            spec.name = "web".to_owned();
+            VmSpec::from(&spec_from_api(spec, |_| Some(vm), mac).unwrap())
+        };
+        let declared = VmSpec {
+            rng: None,
+            priority: None,
+            ..web()
+        };
+        let before = as_stored(declared);
+        let vm = Vm {
+            name: "web".to_owned(),
+            spec: Some(before.clone()),
+            power_on: true,
+            ..Vm::default()
+        };
+        let text = exported(&vm);
+        for usual in [
+            "queues", "rng", "balloon", "aio", "discard", "machine", "sockets", "priority", "tries",
+        ] {
+            assert!(!text.contains(usual), "{usual}: {text}");
+        }
+        let request = read_back(&text);
+        let again = VmSpec::decode(request.encode_to_vec().as_slice()).unwrap();
+        assert_eq!(as_stored(again), before, "{text}");
+    }
+
+    #[test]
+    fn only_what_was_chosen_is_exported() {
+        let text = exported(&stored(web()));
+        for left_out in [
+            "mac", "address", "backing", "id-db", "web-root", "bus", "display", "name:",
+        ] {
+            assert!(!text.contains(left_out), "{left_out}: {text}");
+        }
+        assert!(text.contains("size_mb: 10G") && text.contains("pool: nas"), "{text}");
+    }
+
+    #[test]
+    fn images_from_files_are_only_mentioned() {
+        let image = |name: &str, source: &str| Image {
+            name: name.to_owned(),
+            source: source.to_owned(),
+            ..Image::default()
+        };
+        let mut file = Exported::default();
+        file.add_image(&image("debian-12", "https://x/debian.qcow2"), true);
+        file.add_image(&image("mine", "https://nas/mine.qcow2"), false);
+        file.add_image(&image("noble", "https://nas/noble.img"), false);
+        file.add_image(&image("old", "old.vmdk"), false);
+        let expected = "\
+# image old came from old.vmdk and must be added again
+images:
+  debian-12: {}
+  mine:
+    url: https://nas/mine.qcow2
+  noble:
+    url: https://nas/noble.img
+    format: qcow2
+";
+        assert_eq!(file.written(), expected);
+    }
+
+    #[test]
+    fn objects_are_named_by_kind_and_name() {
+        let words = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
+        let mut wanted = Wanted::read(&words("vm web network lan")).unwrap();
+        assert!(wanted.takes("vm", "web") && !wanted.takes("vm", "db"));
+        assert_eq!(wanted.left().as_deref(), Some("network lan"));
+        for wrong in ["web", "vm", "host h1", "vm web lan"] {
+            assert!(Wanted::read(&words(wrong)).is_err(), "{wrong}");
+        }
+    }
+}

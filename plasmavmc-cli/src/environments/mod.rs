@@ -1,0 +1,371 @@
+//! `plasmavmc diff`, `apply`, `export`, `environment` and `schema`: environments that are declared in files.
+//!
+//! ```text
+//!   files --> tree (with lines) --> read --> DeclaredEnvironment --> server: plan --> shown, agreed --> server: apply
+//! ```
+//! Must never: keep a state of its own, or change anything that the plan did not show.
+
+mod check;
+mod differences;
+mod export;
+mod files;
+mod follow;
+mod plan;
+mod read;
+mod schema;
+mod spots;
+mod tree;
+mod usual;
+
+use std::path::PathBuf;
+
+use plasmavmc_proto::api::planned_change::Action;
+use plasmavmc_proto::api::{
+    ApplyEnvironmentRequest, DeclaredEnvironment, EnvironmentPlan, ForgetEnvironmentRequest, ListEnvironmentsRequest,
+    PlanEnvironmentRequest, SetSshKeysRequest,
+};
+use prost::Message;
+use serde::Serialize;
+use tonic::Code;
+
+use crate::args::{ApplyArgs, ApplyFilesArgs, DiffArgs, EnvironmentCommand, Form};
+use crate::context::Context;
+use crate::failure::{Answer, Failure};
+use crate::show::{Table, age, print};
+use crate::vms::{confirm, is_asked, quoted_if_needed};
+use plan::plan_text;
+use read::Declared;
+use spots::Spots;
+use tree::Mistake;
+
+pub use export::{declared_fields, export};
+pub use schema::print_schema;
+
+const MOST_MISTAKES: usize = 20;
+/// Servers accept requests of 1 MiB, and there is more in one than the environment.
+const MOST_BYTES: usize = 1000 * 1024;
+
+pub async fn diff(context: &Context, args: DiffArgs) -> Result<(), Failure> {
+    let declared = read_files(context, &args.source.files, args.prune)?;
+    let doing = format!("compare environment {}", declared.environment.name);
+    let request = PlanEnvironmentRequest {
+        environment: Some(declared.environment),
+        prune: args.prune,
+        force: args.force,
+        ..PlanEnvironmentRequest::default()
+    };
+    let plan = context.client.ask(&doing, request).await;
+    let plan = plan.map_err(|failure| in_files(failure, &declared.spots))?;
+    context.screen.one(&plan, || plan_text(&plan))?;
+    match plan.changes.len() {
+        0 => Ok(()),
+        count => Err(Failure::Differs(count)),
+    }
+}
+
+pub async fn apply(context: &Context, args: ApplyFilesArgs) -> Result<(), Failure> {
+    let declared = read_files(context, &args.source.files, args.options.prune)?;
+    let applied = apply_declared(context, declared.environment, &args.options).await;
+    applied.map_err(|failure| in_files(failure, &declared.spots))
+}
+
+/// What `apply` prints for programs.
+#[derive(Debug, Serialize)]
+struct Applied {
+    changes: Vec<follow::Outcome>,
+    /// As in the plan.
+    notes: Vec<String>,
+}
+
+/// Shows the plan, asks, and follows the changes until they have ended.
+pub async fn apply_declared(
+    context: &Context,
+    declared: DeclaredEnvironment,
+    options: &ApplyArgs,
+) -> Result<(), Failure> {
+    let name = declared.name.clone();
+    let doing = format!("apply environment {name}");
+    let request = PlanEnvironmentRequest {
+        environment: Some(declared),
+        prune: options.prune,
+        rebuild: options.rebuild.clone(),
+        restart: options.restart,
+        delete_disks: options.delete_disks,
+        force: options.force,
+    };
+    let plan = context.client.ask(&doing, request.clone()).await?;
+    let screen = &context.screen;
+    let is_for_people = screen.form == Form::Table;
+    if is_for_people {
+        print(&plan_text(&plan))?;
+    }
+    if plan.changes.is_empty() {
+        let (changes, notes) = (Vec::new(), plan.notes);
+        return match is_for_people {
+            true => Ok(()),
+            false => screen.value(&Applied { changes, notes }, String::new),
+        };
+    }
+    refuse_what_needs(&plan, &doing, &typed(std::env::args_os().skip(1)))?;
+    if needs_keys(request.environment.as_ref(), &plan) {
+        warn_about_keys(context).await;
+    }
+    if !options.yes {
+        if !is_for_people || !is_asked() {
+            let problem = "nothing was changed: cannot prompt for confirmation; review the plan, then add \
+                 --yes";
+            return Err(Failure::Usage(problem.to_owned()));
+        }
+        confirm("Apply these changes?")?;
+    }
+    if options.snapshot {
+        for vm in changed_vms(&plan) {
+            crate::vms::snapshot_before(context, vm, "apply").await?;
+        }
+    }
+    let request = ApplyEnvironmentRequest {
+        plan: Some(request),
+        digest: plan.digest.clone(),
+    };
+    let (changes, ended) = follow::carry_out(context, &name, &plan.changes, request).await;
+    let later = waiting_text(&plan);
+    let notes = plan.notes;
+    let applied = Applied { changes, notes };
+    let done = || {
+        format!(
+            "environment {name} is up to date; changes made: {}{later}",
+            applied.changes.len()
+        )
+    };
+    match ended {
+        Ok(()) => screen.value(&applied, done),
+        Err(failure) if is_for_people => Err(failure),
+        Err(failure) => screen.value(&applied, String::new).and(Err(failure)),
+    }
+}
+
+/// The VMs that exist, and that a plan changes or runs scripts in.
+fn changed_vms(plan: &EnvironmentPlan) -> std::collections::BTreeSet<&str> {
+    use plasmavmc_proto::api::planned_change::Action;
+    let vms = |actions: [Action; 2]| {
+        let changes = plan
+            .changes
+            .iter()
+            .filter(|change| matches!(change.kind.as_str(), "vm" | "script"));
+        let changes = changes.filter(|change| actions.contains(&change.action()));
+        changes
+            .filter_map(|change| change.name.split('/').next())
+            .collect::<std::collections::BTreeSet<_>>()
+    };
+    &vms([Action::Update, Action::Run]) - &vms([Action::Create, Action::Rebuild])
+}
+
+/// The VM that a text declares.
+pub fn only_vm(text: &str) -> Result<plasmavmc_proto::api::CreateVmRequest, String> {
+    let documents = tree::parse(&"the converted VM".into(), text, &|_| {
+        Err("!file is not supported here".to_owned())
+    });
+    let declared = documents.and_then(|documents| {
+        read::declared(files::Source {
+            documents,
+            mistakes: Vec::new(),
+            usual_name: Some("import".to_owned()),
+        })
+    });
+    let told = |mistakes: Vec<tree::Mistake>| mistakes.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
+    let first = declared.map_err(told)?.environment.vms.pop();
+    first
+        .and_then(|declared| declared.vm)
+        .ok_or_else(|| "no VM is declared".to_owned())
+}
+
+/// Names the VMs that have some of their changes only after their next start.
+fn waiting_text(plan: &EnvironmentPlan) -> String {
+    let changes = plan.changes.iter();
+    let waiting = changes.filter(|change| !change.at_next_start.is_empty() && !change.restarts);
+    let names: Vec<&str> = waiting.map(|change| change.name.as_str()).collect();
+    match names.is_empty() {
+        true => String::new(),
+        false => format!("\nrestart to apply pending changes: {}", names.join(", ")),
+    }
+}
+
+fn read_files(context: &Context, files: &[PathBuf], prunes: bool) -> Result<Declared, Failure> {
+    let source = files::read_all(files)?;
+    let declared = read::declared(source).map_err(|mistakes| Failure::Usage(mistakes_text(&mistakes)))?;
+    let size = declared.environment.encoded_len();
+    if size > MOST_BYTES {
+        return Err(Failure::Usage(format!(
+            "the environment is {} KiB including embedded text, but the limit is {} KiB: split it \
+             into several environments",
+            size / 1024,
+            MOST_BYTES / 1024
+        )));
+    }
+    if prunes && !declared.is_named {
+        return Err(Failure::Usage(format!(
+            "--prune would also delete objects created by other files with the same name: set the \
+             environment name in the file, with environment: {}",
+            declared.environment.name
+        )));
+    }
+    for warning in &declared.warnings {
+        context.screen.note(&format!("warning: {warning}"));
+    }
+    Ok(declared)
+}
+
+/// Leads what a server says back to the lines of the files: each mistake is a line of its own.
+fn in_files(mut failure: Failure, spots: &Spots) -> Failure {
+    if let Failure::Answered { answer, .. } = &mut failure
+        && !answer.violations.is_empty()
+    {
+        let violations = answer.violations.iter();
+        let mut mistakes: Vec<_> = violations
+            .map(|(field, problem)| spots.mistake(field, problem))
+            .collect();
+        mistakes.sort();
+        // The copies of a VM have the same.
+        mistakes.dedup();
+        let lines: Vec<String> = mistakes.into_iter().map(|(_, text)| text).collect();
+        answer.message = match lines.as_slice() {
+            [line] => line.clone(),
+            _ => format!("found {} errors\n  {}", lines.len(), lines.join("\n  ")),
+        };
+        answer.fields.clear();
+        return failure;
+    }
+    failure.reworded(|text| spots.located(text))
+}
+
+fn mistakes_text(mistakes: &[Mistake]) -> String {
+    let mut lines: Vec<String> = mistakes.iter().take(MOST_MISTAKES).map(ToString::to_string).collect();
+    if mistakes.len() > MOST_MISTAKES {
+        lines.push(format!("and {} more", mistakes.len() - MOST_MISTAKES));
+    }
+    lines.join("\n  ")
+}
+
+/// Names the flag for everything that is only done if somebody asks for it.
+fn refuse_what_needs(plan: &EnvironmentPlan, doing: &str, command: &str) -> Result<(), Failure> {
+    let mut reasons = Vec::new();
+    let mut flags: Vec<String> = Vec::new();
+    for change in plan.changes.iter().filter(|change| !change.needs.is_empty()) {
+        let flag = match change.needs.as_str() {
+            "rebuild" => format!("--rebuild {}", change.name),
+            other => format!("--{}", other.replace('_', "-")),
+        };
+        reasons.push(format!(
+            "{} {} requires {flag}: {}",
+            change.kind, change.name, change.reason
+        ));
+        if !flags.contains(&flag) {
+            flags.push(flag);
+        }
+    }
+    if reasons.is_empty() {
+        return Ok(());
+    }
+    let loses = flags.iter().any(|flag| flag.starts_with("--rebuild"));
+    let warning = if loses {
+        " (this deletes the disks of the VM)"
+    } else {
+        ""
+    };
+    let answer = Answer {
+        code: Code::FailedPrecondition,
+        message: format!("nothing was changed. {}", reasons.join("; ")),
+        reason: String::new(),
+        fields: Vec::new(),
+        violations: Vec::new(),
+        remedies: vec![format!("to allow it{warning}: {command} {}", flags.join(" "))],
+        retry_after: None,
+    };
+    Err(Failure::Answered {
+        doing: doing.to_owned(),
+        answer: Box::new(answer),
+    })
+}
+
+/// The command as it was typed, so that it can be repeated with another flag.
+fn typed(words: impl Iterator<Item = std::ffi::OsString>) -> String {
+    let words = words.map(|word| quoted_if_needed(&word.to_string_lossy()));
+    let words: Vec<String> = std::iter::once("plasmavmc".to_owned()).chain(words).collect();
+    words.join(" ")
+}
+
+/// Whether people can log in to a new VM only with the keys of the cluster.
+fn needs_keys(declared: Option<&DeclaredEnvironment>, plan: &EnvironmentPlan) -> bool {
+    let is_new = |name: &str| {
+        let mut changes = plan.changes.iter();
+        changes.any(|change| change.kind == "vm" && change.name == name && change.action() == Action::Create)
+    };
+    let vms = declared.into_iter().flat_map(|declared| &declared.vms);
+    let vms = vms
+        .filter_map(|declared| declared.vm.as_ref())
+        .filter(|vm| is_new(&vm.name));
+    let mut guests = vms.filter_map(|vm| vm.cloud_init.as_ref());
+    guests.any(|guest| guest.ssh_keys.is_empty() && guest.password_hash.is_empty() && guest.user_data.is_empty())
+}
+
+async fn warn_about_keys(context: &Context) {
+    let asked = context.client.ask("get the SSH keys", SetSshKeysRequest::default());
+    // Whoever may not ask is not warned.
+    if asked.await.is_ok_and(|answer| answer.ssh_keys.is_empty()) {
+        context.screen.note(
+            "warning: you will not be able to log in to new VMs without ssh_keys, because the \
+             cluster has no SSH keys either: plasmavmc cluster ssh-keys --add \
+             ~/.ssh/id_ed25519.pub",
+        );
+    }
+}
+
+pub async fn run(context: &Context, command: EnvironmentCommand) -> Result<(), Failure> {
+    match command {
+        EnvironmentCommand::List => list(context).await,
+        EnvironmentCommand::Forget { name } => {
+            let request = ForgetEnvironmentRequest { name: name.clone() };
+            context
+                .client
+                .ask(&format!("forget environment {name}"), request)
+                .await?;
+            context.screen.note(&format!(
+                "environment {name} is no longer tracked; its objects were not deleted"
+            ));
+            Ok(())
+        }
+    }
+}
+
+async fn list(context: &Context) -> Result<(), Failure> {
+    let screen = &context.screen;
+    let answer = context
+        .client
+        .ask("list environments", ListEnvironmentsRequest {})
+        .await?;
+    if answer.environments.is_empty() {
+        screen.note("no environments; create one with: plasmavmc apply -f FILE");
+    }
+    screen.list(&answer.environments, || {
+        let mut table = Table::new(&["NAME", "APPLIED", "BY", "OBJECTS"]);
+        for environment in &answer.environments {
+            let objects = environment.objects.iter();
+            let objects: Vec<String> = objects
+                .map(|object| format!("{}/{}", object.kind, object.name))
+                .collect();
+            table.row(vec![
+                environment.name.as_str().into(),
+                age(screen.now_ms, environment.applied_at_ms).into(),
+                environment.applied_by.as_str().into(),
+                objects.join(" ").into(),
+            ]);
+        }
+        match table.is_empty() {
+            true => String::new(),
+            false => table.written(screen.colours),
+        }
+    })
+}
+
+#[cfg(test)]
+pub mod tests;

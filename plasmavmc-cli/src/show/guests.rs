@@ -1,0 +1,221 @@
+//! What guests say about themselves, and whether they can be controlled.
+
+use plasmavmc_proto::api::guest_part::State;
+use plasmavmc_proto::api::{GuestHealth, GuestInfo, GuestPart};
+
+use super::detail::Detail;
+use super::images::show_bytes;
+use super::table::{Cell, Table, Tone, printable};
+use super::{age, milliseconds};
+
+/// A clock that is further off is worth a word.
+const CLOCK_MS: u64 = 1000;
+
+/// The parts in a table, and below it what to do.
+pub fn health_text(health: &GuestHealth, colours: bool, now_ms: u64) -> String {
+    let mut table = Table::new(&["PART", "STATE", "PROBLEM"]);
+    for part in &health.parts {
+        let state = match part.state() {
+            State::Ok => Cell::toned("ok", Tone::Good),
+            State::Broken => Cell::toned("broken", Tone::Bad),
+            State::Unknown | State::Unspecified => Cell::toned("unknown", Tone::Warning),
+        };
+        table.row(vec![part.name.clone().into(), state, part.problem.clone().into()]);
+    }
+    let mut lines = vec![table.written(colours)];
+    lines.extend(remedies(&health.parts));
+    lines.push(match health.boot_id.as_str() {
+        "" => format!("last response: {}", answered(health, now_ms)),
+        boot => format!("last response: {}, boot {}", answered(health, now_ms), printable(boot)),
+    });
+    lines.join("\n")
+}
+
+/// What to do, once for each remedy: several parts may have the same.
+fn remedies(parts: &[GuestPart]) -> Vec<String> {
+    let mut lines = Vec::new();
+    for part in parts.iter().filter(|part| !part.remedy.is_empty()) {
+        let remedy = printable(&part.remedy);
+        if !lines.iter().any(|line: &String| line.ends_with(&remedy)) {
+            lines.push(format!("  -> {}: {remedy}", part.name));
+        }
+    }
+    lines
+}
+
+/// An answer that is younger came during the check.
+const JUST_NOW_MS: u64 = 4000;
+
+fn answered(health: &GuestHealth, now_ms: u64) -> String {
+    match age(now_ms, health.checked_at_ms).as_str() {
+        "" => "none since the server started".to_owned(),
+        ago => format!("{ago} ago"),
+    }
+}
+
+/// The way to the agent, step by step.
+pub fn channel_text(health: &GuestHealth, now_ms: u64) -> String {
+    let channel = health.channel.clone().unwrap_or_default();
+    let answers = health
+        .parts
+        .iter()
+        .any(|part| part.name == "agent" && part.state() == State::Ok);
+    let agent = match answers {
+        true => "responding",
+        false if now_ms.saturating_sub(health.checked_at_ms) < JUST_NOW_MS => {
+            "responded recently, but did not complete the check"
+        }
+        false => "not responding",
+    };
+    let mut detail = Detail::new();
+    detail
+        .line(
+            "server to QEMU",
+            match channel.connected {
+                true => format!("connected to process {}", channel.peer_pid),
+                false => "not connected; QEMU retries every second".to_owned(),
+            },
+        )
+        .line(
+            "port in the guest",
+            match channel.opened {
+                true => "opened by a program",
+                false => "not opened by any program",
+            },
+        )
+        .line("agent", agent)
+        .line("last response", answered(health, now_ms))
+        .line(
+            "queue",
+            match channel.command.as_str() {
+                "" => "empty".to_owned(),
+                command => format!("running {command}, {} queued", channel.waiting),
+            },
+        );
+    let channel = health
+        .parts
+        .iter()
+        .filter(|part| matches!(part.name.as_str(), "port" | "agent"));
+    let mut lines = vec![detail.written()];
+    lines.extend(remedies(&channel.cloned().collect::<Vec<_>>()));
+    lines.join("\n")
+}
+
+pub fn info_text(info: &GuestInfo) -> String {
+    let clock = info.clock_offset_ms;
+    let clock = match (clock.unsigned_abs(), clock > 0) {
+        (0..=CLOCK_MS, _) => "in sync with the host".to_owned(),
+        (off, true) => format!("{} ahead of the host", milliseconds(off)),
+        (off, false) => format!("{} behind the host", milliseconds(off)),
+    };
+    let file_systems = info.file_systems.iter().map(|one| match one.total_bytes {
+        0 => format!("{} ({})", one.mountpoint, one.r#type),
+        total => format!(
+            "{} ({}), {} of {} used",
+            one.mountpoint,
+            one.r#type,
+            show_bytes(one.used_bytes),
+            show_bytes(total)
+        ),
+    });
+    let interfaces = info.interfaces.iter().map(|one| {
+        let words = [&one.name, &one.mac].into_iter().chain(&one.addresses);
+        let words: Vec<&str> = words.map(String::as_str).filter(|word| !word.is_empty()).collect();
+        words.join(" ")
+    });
+    let mut detail = Detail::new();
+    detail
+        .line("name", info.hostname.as_str())
+        .line("system", info.os.as_str())
+        .line("kernel", info.kernel.as_str())
+        .line("uptime", milliseconds(info.uptime_s.saturating_mul(1000)))
+        .line("boot", info.boot_id.as_str())
+        .line("clock", clock)
+        .line("guest agent", info.agent_version.as_str())
+        .lines("file systems", file_systems)
+        .lines("network", interfaces)
+        .line("logged in", info.users.join(", "));
+    detail.written()
+}
+
+#[cfg(test)]
+mod tests {
+    use plasmavmc_proto::api::{GuestChannel, GuestFileSystem, GuestInterface};
+
+    use super::*;
+
+    fn part(name: &str, state: State, problem: &str, remedy: &str) -> GuestPart {
+        GuestPart {
+            name: name.to_owned(),
+            state: state.into(),
+            problem: problem.to_owned(),
+            remedy: remedy.to_owned(),
+        }
+    }
+
+    #[test]
+    fn broken_parts_are_shown_with_what_to_do() {
+        let health = GuestHealth {
+            boot_id: "7f3c".to_owned(),
+            checked_at_ms: 1000,
+            parts: vec![
+                part("port", State::Ok, "", ""),
+                part("agent", State::Broken, "it hangs", "restart it"),
+                part("package", State::Unknown, "nobody can tell", ""),
+            ],
+            channel: Some(GuestChannel {
+                connected: true,
+                peer_pid: 42,
+                opened: true,
+                ..GuestChannel::default()
+            }),
+        };
+        let expected = "
+PART     STATE    PROBLEM
+port     ok       -
+agent    broken   it hangs
+package  unknown  nobody can tell
+  -> agent: restart it
+last response: 5s ago, boot 7f3c
+";
+        assert_eq!(health_text(&health, false, 6000), expected.trim_matches('\n'));
+        let expected = "
+server to QEMU     connected to process 42
+port in the guest  opened by a program
+agent              not responding
+last response      5s ago
+queue              empty
+  -> agent: restart it
+";
+        assert_eq!(channel_text(&health, 6000), expected.trim_matches('\n'));
+    }
+
+    #[test]
+    fn a_guest_is_described_in_lines() {
+        let info = GuestInfo {
+            os: "Debian GNU/Linux 12 (bookworm)".to_owned(),
+            uptime_s: 75,
+            clock_offset_ms: -90_000,
+            file_systems: vec![GuestFileSystem {
+                mountpoint: "/".to_owned(),
+                r#type: "ext4".to_owned(),
+                total_bytes: 10 << 30,
+                used_bytes: 2 << 30,
+            }],
+            interfaces: vec![GuestInterface {
+                name: "eth0".to_owned(),
+                mac: String::new(),
+                addresses: vec!["10.90.1.10/24".to_owned()],
+            }],
+            ..GuestInfo::default()
+        };
+        let expected = "
+system        Debian GNU/Linux 12 (bookworm)
+uptime        75s
+clock         90s behind the host
+file systems  / (ext4), 2048M of 10G used
+network       eth0 10.90.1.10/24
+";
+        assert_eq!(info_text(&info), expected.trim_matches('\n'));
+    }
+}

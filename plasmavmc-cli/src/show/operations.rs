@@ -1,0 +1,121 @@
+//! Operations.
+
+use plasmavmc_proto::api::operation::State;
+use plasmavmc_proto::api::{Operation, OperationItem, OperationStep, Progress};
+
+use super::detail::Detail;
+use super::images::show_bytes;
+use super::table::{Cell, Table, Tone};
+use super::{age, clock_time, milliseconds};
+use crate::failure::subject_of;
+
+fn state_text(state: State) -> (&'static str, Tone) {
+    match state {
+        State::Unspecified => ("unspecified", Tone::Plain),
+        State::Pending => ("pending", Tone::Warning),
+        State::Running => ("running", Tone::Plain),
+        State::Done => ("done", Tone::Good),
+        State::Failed => ("failed", Tone::Bad),
+        State::Cancelled => ("cancelled", Tone::Faint),
+    }
+}
+
+/// The current step, or the result.
+fn says(operation: &Operation) -> String {
+    match &operation.error {
+        Some(error) if error.reason.is_empty() => error.message.clone(),
+        Some(error) => format!("{} ({})", error.message, error.reason),
+        None => step_text(operation),
+    }
+}
+
+/// The step, with how much of it is done.
+fn step_text(operation: &Operation) -> String {
+    let step = &operation.step;
+    let Progress {
+        done_bytes,
+        total_bytes,
+    } = operation.progress.unwrap_or_default();
+    if done_bytes == 0 || operation.state() != State::Running {
+        return step.clone();
+    }
+    match done_bytes.saturating_mul(100).checked_div(total_bytes) {
+        Some(percent) => format!("{step}: {percent}% of {}", show_bytes(total_bytes)),
+        None => format!("{step}: {} so far", show_bytes(done_bytes)),
+    }
+}
+
+/// A step, with the time from the beginning of the operation until it began.
+fn step_line(step: &OperationStep, created_at_ms: u64) -> String {
+    let after = milliseconds(step.at_ms.saturating_sub(created_at_ms));
+    format!("{after:>6}  {}", step.text)
+}
+
+pub fn item_line(item: &OperationItem) -> String {
+    let text = match &item.error {
+        Some(error) => &error.message,
+        None if item.result.is_empty() => state_text(item.state()).0,
+        None => &item.result,
+    };
+    format!("{} {}: {text}", item.action, item.subject)
+}
+
+pub fn operations_table(operations: &[Operation], colours: bool, now_ms: u64) -> String {
+    let mut table = Table::new(&["ID", "KIND", "NAME", "STATE", "HOST", "AGE", "STEP"]);
+    for operation in operations {
+        let (state, tone) = state_text(operation.state());
+        table.row(vec![
+            operation.id.clone().into(),
+            operation.kind.clone().into(),
+            subject_of(operation).into(),
+            Cell::toned(state, tone),
+            operation.host.clone().into(),
+            age(now_ms, operation.created_at_ms).into(),
+            says(operation).into(),
+        ]);
+    }
+    table.written(colours)
+}
+
+pub fn operation_text(operation: &Operation, now_ms: u64) -> String {
+    let mut detail = Detail::new();
+    let about = match operation.image.is_empty() {
+        _ if operation.parameters.contains_key("environment") => "environment",
+        _ if !operation.subject.is_empty() => "subject",
+        true => "vm",
+        false => "image",
+    };
+    detail
+        .line("id", &operation.id)
+        .line("kind", &operation.kind)
+        .line(about, subject_of(operation));
+    let parameters = operation.parameters.iter();
+    detail.lines("parameters", parameters.map(|(name, value)| format!("{name}: {value}")));
+    detail
+        .line("state", state_text(operation.state()).0)
+        .line("step", step_text(operation));
+    if let Some(error) = &operation.error {
+        detail.line("error", &error.message).line("reason", &error.reason);
+    }
+    detail
+        .line("host", &operation.host)
+        .line("requested by", &operation.requested_by);
+    detail.line(
+        "created",
+        format!(
+            "{} ({} ago)",
+            clock_time(operation.created_at_ms),
+            age(now_ms, operation.created_at_ms)
+        ),
+    );
+    detail.lines("items", operation.items.iter().map(item_line));
+    let steps = operation.steps.iter();
+    detail.lines("steps", steps.map(|step| step_line(step, operation.created_at_ms)));
+    detail
+        .line("updated", clock_time(operation.updated_at_ms))
+        .line("deadline", clock_time(operation.deadline_ms));
+    if operation.cancel_requested {
+        detail.line("cancel", "requested");
+    }
+    detail.written()
+}

@@ -1,0 +1,287 @@
+//! Formats VMs: as a table, in detail, as a stream, and with explanations.
+
+use plasmavmc_proto::api::vm::State;
+use plasmavmc_proto::api::{CloudInit, ExplainVmResponse, HostVerdict, Vm, VmSpec};
+
+use super::detail::{Detail, on_one_line};
+use super::operations::operations_table;
+use super::table::{Cell, Table, Tone, printable};
+use super::usage::usage_lines;
+use super::{age, clock_time, milliseconds};
+use crate::fields::{Node, node_of, without_defaults};
+use crate::parse::show_size_mb;
+
+/// The state as a word.
+pub fn state_word(state: State) -> &'static str {
+    match state {
+        State::Unspecified => "unspecified",
+        State::Pending => "pending",
+        State::Starting => "starting",
+        State::Running => "running",
+        State::Paused => "paused",
+        State::Frozen => "frozen",
+        State::Stopping => "stopping",
+        State::Stopped => "stopped",
+        State::Migrating => "migrating",
+        State::Failed => "failed",
+        State::Unknown => "unknown",
+    }
+}
+
+/// The state, with its age if there is no current report.
+fn state_text(vm: &Vm) -> String {
+    let word = state_word(vm.state());
+    if vm.deleting {
+        format!("{word} (deleting)")
+    } else if vm.state() == State::Unknown && vm.last_heard_ms > 0 {
+        format!("{word} ({} ago)", milliseconds(vm.last_heard_ms))
+    } else {
+        word.to_owned()
+    }
+}
+
+fn tone(state: State) -> Tone {
+    match state {
+        State::Running => Tone::Good,
+        State::Failed => Tone::Bad,
+        State::Unknown | State::Frozen | State::Pending => Tone::Warning,
+        State::Stopped => Tone::Faint,
+        _ => Tone::Plain,
+    }
+}
+
+pub fn vms_table(vms: &[Vm], wide: bool, colours: bool, now_ms: u64) -> String {
+    if vms.is_empty() {
+        return String::new();
+    }
+    let mut headings = vec![
+        "VMID", "NAME", "STATE", "HOST", "ADDRESS", "VCPUS", "MEMORY", "AGENT", "AGE",
+    ];
+    if wide {
+        headings.extend(["ID", "LABELS", "REASON"]);
+    }
+    let mut table = Table::new(&headings);
+    for vm in vms {
+        let spec = vm.spec.clone().unwrap_or_default();
+        let awaits_restart = vm.conditions.iter().any(|condition| condition.name == "next-start");
+        let pending = if awaits_restart { " (restart pending)" } else { "" };
+        let mut row = vec![
+            Cell::number(vm.vmid),
+            vm.name.clone().into(),
+            Cell::toned(state_text(vm) + pending, tone(vm.state())),
+            vm.host.clone().into(),
+            short_addresses(vm).join(",").into(),
+            Cell::number(spec.vcpus),
+            Cell::number(show_size_mb(spec.memory_mb)),
+            vm.agent.replace('_', " ").into(),
+            age(now_ms, vm.created_at_ms).into(),
+        ];
+        if wide {
+            let labels = spec.labels.iter().map(|(key, value)| format!("{key}={value}"));
+            let labels = labels.collect::<Vec<_>>().join(",");
+            row.extend([vm.id.clone().into(), labels.into(), vm.reason.clone().into()]);
+        }
+        table.row(row);
+    }
+    table.written(colours)
+}
+
+/// The addresses of the VM in private networks. Others come from outside the cluster.
+pub fn addresses(vm: &Vm) -> impl Iterator<Item = &str> {
+    let nics = vm.spec.iter().flat_map(|spec| &spec.nics);
+    nics.map(|nic| nic.address.as_str())
+        .filter(|address| !address.is_empty())
+}
+
+/// The addresses in private networks, and the others that the guest agent reports.
+fn all_addresses(vm: &Vm) -> Vec<&str> {
+    let mut all: Vec<&str> = addresses(vm).collect();
+    for address in &vm.guest_addresses {
+        if !all.contains(&address.as_str()) {
+            all.push(address);
+        }
+    }
+    all
+}
+
+/// Those of IPv4: the others are too long for a table.
+fn short_addresses(vm: &Vm) -> Vec<&str> {
+    let mut short = all_addresses(vm);
+    short.retain(|address| !address.contains(':'));
+    short
+}
+
+/// One VM with everything that the user chose.
+pub fn vm_text(vm: &Vm, now_ms: u64) -> String {
+    let mut detail = Detail::new();
+    detail
+        .line("name", &vm.name)
+        .line("vmid", vm.vmid.to_string())
+        .line("id", &vm.id);
+    detail
+        .line("state", state_text(vm))
+        .line("reason", &vm.reason)
+        .line("host", &vm.host)
+        .lines(
+            "replicas",
+            vm.replication.iter().map(|replication| &replication.summary),
+        )
+        .lines("address", all_addresses(vm));
+    detail.line("desired state", if vm.power_on { "running" } else { "stopped" });
+    detail
+        .line("agent", vm.agent.replace('_', " "))
+        .line("ready", ready_text(vm, now_ms))
+        .line("qemu", qemu_text(vm))
+        .line("last exit", &vm.last_exit);
+    detail.lines(
+        "conditions",
+        vm.conditions
+            .iter()
+            .map(|condition| format!("{}: {}", condition.name, condition.text)),
+    );
+    let errors = vm.cloud_init.iter().flat_map(|result| &result.errors);
+    detail.lines("cloud-init errors", errors);
+    detail.lines("guest", vm.telemetry.iter().flat_map(usage_lines));
+    detail.line("operation", &vm.operation);
+    detail.line("generation", vm.generation.to_string());
+    detail.line("incarnation", vm.incarnation.to_string());
+    if vm.created_at_ms > 0 {
+        detail.line(
+            "created",
+            format!(
+                "{} ({} ago)",
+                clock_time(vm.created_at_ms),
+                age(now_ms, vm.created_at_ms)
+            ),
+        );
+    }
+    if let Some(spec) = &vm.spec {
+        spec_lines(&mut detail, spec);
+    }
+    detail.written()
+}
+
+/// Whether VMs that depend on this one may start, if it says when.
+fn ready_text(vm: &Vm, now_ms: u64) -> String {
+    let says_when = vm.spec.iter().any(|spec| spec.ready_when.is_some());
+    match vm.ready_since_ms {
+        0 if says_when && vm.state() == State::Running => "not yet".to_owned(),
+        0 => String::new(),
+        since_ms => format!("since {} ({} ago)", clock_time(since_ms), age(now_ms, since_ms)),
+    }
+}
+
+fn qemu_text(vm: &Vm) -> String {
+    match (vm.qemu_state.as_str(), vm.pid) {
+        ("", 0) => String::new(),
+        (state, 0) => state.to_owned(),
+        (state, pid) => format!("{state} (pid {pid})").trim_start().to_owned(),
+    }
+}
+
+fn spec_lines(detail: &mut Detail, spec: &VmSpec) {
+    detail
+        .line("vcpus", spec.vcpus.to_string())
+        .line("memory", show_size_mb(spec.memory_mb))
+        .lines("cloud-init", spec.cloud_init.as_ref().map(cloud_init_text));
+    let Node::Mapping(fields) = without_defaults(&node_of(spec)) else {
+        return;
+    };
+    for (name, value) in &fields {
+        let label = match name.as_str().unwrap_or_default() {
+            // Keys and scripts are too long for a line.
+            "name" | "vcpus" | "memory_mb" | "cloud_init" => continue,
+            // `agent` above is the current state; this is the policy.
+            "agent" => "agent policy",
+            name => name,
+        };
+        match value {
+            Node::Sequence(items) => detail.lines(label, items.iter().map(on_one_line)),
+            value => detail.line(label, on_one_line(value)),
+        };
+    }
+}
+
+fn cloud_init_text(cloud_init: &CloudInit) -> String {
+    let keys = match cloud_init.ssh_keys.len() {
+        1 => "1 SSH key".to_owned(),
+        keys => format!("{keys} SSH keys"),
+    };
+    let user_data = match cloud_init.user_data.is_empty() {
+        true => "",
+        false => ", user data",
+    };
+    format!("user {}, {keys}{user_data}", cloud_init.user)
+}
+
+/// One VM on one line, as printed after a change.
+pub fn vm_line(vm: &Vm) -> String {
+    let mut line = format!("{} (vmid {}) is {}", vm.name, vm.vmid, state_text(vm));
+    if !vm.host.is_empty() {
+        line.push_str(&format!(" on {}", vm.host));
+    }
+    if !vm.reason.is_empty() {
+        line.push_str(&format!(": {}", vm.reason));
+    }
+    printable(&line)
+}
+
+/// Why a VM is in its state.
+pub fn explain_text(explained: &ExplainVmResponse, colours: bool, now_ms: u64) -> String {
+    let vm = explained.vm.clone().unwrap_or_default();
+    let mut parts = vec![vm_line(&vm)];
+    if !explained.summary.is_empty() {
+        parts.push(explained.summary.clone());
+    }
+    if !explained.hosts.is_empty() {
+        parts.push(format!(
+            "Placement candidates:\n{}",
+            verdicts_table(&explained.hosts, colours)
+        ));
+    }
+    if !explained.decisions.is_empty() {
+        let mut lines = vec!["Decisions:".to_owned()];
+        for decision in &explained.decisions {
+            let when = age(now_ms, decision.at_ms);
+            lines.push(format!(
+                "{when:>5} ago  {}: {} (revision {})",
+                decision.kind, decision.text, decision.revision
+            ));
+            lines.extend(
+                decision
+                    .evidence
+                    .iter()
+                    .map(|fact| format!("           because {fact}")),
+            );
+        }
+        parts.push(lines.join("\n"));
+    }
+    if !explained.operations.is_empty() {
+        let table = operations_table(&explained.operations, colours, now_ms);
+        parts.push(format!("Operations:\n{table}"));
+    }
+    parts.join("\n\n")
+}
+
+fn verdicts_table(verdicts: &[HostVerdict], colours: bool) -> String {
+    let mut table = Table::new(&["HOST", "FITS", "SCORE", "REASON"]);
+    for verdict in verdicts {
+        let fits = if verdict.fits {
+            Cell::toned("yes", Tone::Good)
+        } else {
+            Cell::toned("no", Tone::Bad)
+        };
+        let score = if verdict.fits {
+            verdict.score.to_string()
+        } else {
+            String::new()
+        };
+        table.row(vec![
+            verdict.host.clone().into(),
+            fits,
+            Cell::number(score),
+            verdict.reasons.join("; ").into(),
+        ]);
+    }
+    table.written(colours)
+}

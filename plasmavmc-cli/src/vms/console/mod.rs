@@ -1,0 +1,69 @@
+//! `plasmavmc vm console`: a terminal on the serial port of a VM, on any host.
+//!
+//! Earlier output is printed first. Ctrl-] leaves. The terminal settings are restored on every way out: the end of the
+//! session, a failure, a panic, a signal.
+
+mod input;
+mod session;
+mod terminal;
+
+use std::io::IsTerminal;
+
+use session::{Left, Session};
+use terminal::RawTerminal;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::args::ConsoleArgs;
+use crate::context::Context;
+use crate::failure::Failure;
+
+pub async fn run(context: &Context, args: ConsoleArgs) -> Result<(), Failure> {
+    let is_terminal = std::io::stdin().is_terminal();
+    // A missing VM is reported before the terminal settings change.
+    let session = Session::open(&context.client, &args.vm, args.no_history).await?;
+    let keys = input::keys(is_terminal);
+    let linger = (!is_terminal).then_some(args.linger);
+    let raw = if is_terminal {
+        context.screen.note(&format!(
+            "connected to the console of {}; press Ctrl-] to detach",
+            args.vm
+        ));
+        Some(RawTerminal::enter().map_err(|error| Failure::io("set the terminal to raw mode", error))?)
+    } else {
+        None
+    };
+    let mut out = std::io::stdout();
+    let left = tokio::select! {
+        left = session.carry(&context.client, keys, &mut out, linger) => left,
+        signal = any_signal() => signal.map(|()| Left::ByUser),
+    };
+    drop(raw);
+    if is_terminal {
+        context.screen.note("");
+        match &left {
+            Ok(Left::ByUser) => context.screen.note(&format!(
+                "detached from the console of {}; the VM is not affected",
+                args.vm
+            )),
+            Ok(Left::Closed) => context.screen.note(&format!("the console of {} was closed", args.vm)),
+            Err(_) => {}
+        }
+    }
+    left.map(|_| ())
+}
+
+/// Waits for a signal that asks the program to end. In a raw terminal Ctrl-C is an ordinary key.
+async fn any_signal() -> Result<(), Failure> {
+    let listen = |kind| signal(kind).map_err(|error| Failure::io("listen for signals", error));
+    let mut terminate = listen(SignalKind::terminate())?;
+    let mut hang_up = listen(SignalKind::hangup())?;
+    let mut interrupt = listen(SignalKind::interrupt())?;
+    let mut quit = listen(SignalKind::quit())?;
+    tokio::select! {
+        _ = terminate.recv() => {}
+        _ = hang_up.recv() => {}
+        _ = interrupt.recv() => {}
+        _ = quit.recv() => {}
+    }
+    Err(Failure::Interrupted { operation: None })
+}

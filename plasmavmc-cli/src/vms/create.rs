@@ -1,0 +1,682 @@
+//! Creates VMs.
+
+use std::num::NonZeroU16;
+use std::path::{Path, PathBuf};
+
+use plasmavmc_proto::api::{
+    Affinity, Cdrom, CloudInit, Cpu, CreateVmRequest, DirectBoot, DiskLocation, Firmware, GetOperationRequest,
+    GetVmDefaultsRequest, Nic, Vm, VmSpec, disk_location, nic,
+};
+use plasmavmc_types::{AllowedPorts, VmDefaults};
+
+use super::file::read_over;
+use super::look::current;
+use super::milestone::reach;
+use super::ssh::quoted;
+use super::{exposed, guest};
+use crate::args::{BoardArgs, CreateArgs, Form, GuestArgs, Milestone, PolicyArgs};
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::parse::{DiskArg, as_typed};
+use crate::show::{addresses, vm_line};
+use crate::{operations, progress, show};
+
+const SSH: u16 = 22;
+/// The flags for the disk `root`, as the server's refusals name them for a `--disk`.
+const OF_ROOT: [(&str, &str); 3] = [
+    ("size= of root", "--size"),
+    ("pool= of root", "--pool"),
+    ("image= of root", "--image"),
+];
+
+pub async fn run(context: &Context, args: CreateArgs) -> Result<(), Failure> {
+    let (no_wait, until) = (args.wait.no_wait, args.until.until);
+    // Authors of files and programs know the fields by their names in the specification.
+    let is_typed = args.file.is_none() && context.screen.form == Form::Table;
+    let has_root = args.image.is_some() || !args.isos.is_empty();
+    let mut files = args.guest.ssh_keys.iter().map(Path::new);
+    let private_key = files.find_map(guest::private_key_beside);
+    let defaults = if has_root {
+        defaults(context).await?
+    } else {
+        VmDefaults::default()
+    };
+    let mut request = CreateVmRequest {
+        request_id: context.request_id(),
+        wait: false,
+        ..request(args, &defaults)?
+    };
+    if let Some(cloud_init) = &mut request.cloud_init {
+        guest::choose_keys(context, cloud_init).await?;
+    }
+    let (disks, drives, ports) = (request.disks.clone(), request.cdroms.len(), request.exposed_ports.len());
+    let words = |text: &str| {
+        let typed = (0..drives).fold(as_typed(text, &disks), |text, drive| {
+            text.replace(&format!("cdroms[{drive}].iso"), "--iso")
+        });
+        let typed = (0..ports).fold(typed, |text, port| {
+            text.replace(&format!("exposed_ports[{port}].port"), "--expose")
+        });
+        let typed = typed.replace("exposed_ports", "--expose");
+        let of_root = OF_ROOT.iter().filter(|_| has_root);
+        of_root.fold(typed, |text, (disk, flag)| text.replace(disk, flag))
+    };
+    let made = made(context, request, (no_wait, until), private_key).await;
+    made.map_err(|failure| match is_typed {
+        true => failure.reworded(words),
+        false => failure,
+    })
+}
+
+async fn defaults(context: &Context) -> Result<VmDefaults, Failure> {
+    let answer = context.client.ask("get the VM defaults", GetVmDefaultsRequest {}).await;
+    let answer = match answer {
+        // A server that has not been upgraded yet.
+        Err(Failure::Answered { answer, .. }) if answer.code == tonic::Code::Unimplemented => {
+            return Ok(VmDefaults::default());
+        }
+        answer => answer?,
+    };
+    Ok(VmDefaults {
+        vcpus: answer.vcpus,
+        memory_mb: answer.memory_mb,
+        disk_mb: answer.disk_mb,
+        network: answer.network,
+    })
+}
+
+async fn made(
+    context: &Context,
+    request: CreateVmRequest,
+    (no_wait, until): (bool, Option<Milestone>),
+    private_key: Option<PathBuf>,
+) -> Result<(), Failure> {
+    let (is_to_run, asked_copies) = (!request.powered_off, request.copies);
+    let mut vm = context
+        .client
+        .ask(&format!("create vm {}", request.name), request)
+        .await?;
+    // The cluster pulls its image first.
+    if vm.spec.is_none()
+        && !no_wait
+        && let Some(operation) = operation_of(context, &vm).await?
+    {
+        progress::to_end(context, operation).await?;
+        vm = current(context, &format!("get vm {}", vm.name), &vm.id).await?;
+    }
+    if asked_copies == 0 {
+        note_chosen_copies(context, &vm);
+    }
+    let without_ssh = vm.spec.as_ref().and_then(without_ssh);
+    if let Some(note) = &without_ssh {
+        context.screen.note(note);
+    }
+    if no_wait && is_to_run && uuid::Uuid::try_parse(&vm.operation).is_ok() {
+        let operation = &vm.operation;
+        let note = format!(
+            "operation {operation}: wait for it with 'plasmavmc op wait', or cancel it with \
+                 'plasmavmc op cancel'"
+        );
+        context.screen.note(&note);
+    }
+    if !is_to_run || no_wait {
+        return shown(context, &vm);
+    }
+    let Some(operation) = operation_of(context, &vm).await? else {
+        return shown(context, &vm);
+    };
+    progress::to_end(context, operation).await?;
+    let reached = match until {
+        Some(milestone) => reach(context, &vm.name, milestone).await,
+        None => Ok(()),
+    };
+    let vm = current(context, &format!("get vm {}", vm.name), &vm.id).await?;
+    shown(context, &vm)?;
+    reached?;
+    exposed::note(context, &vm).await;
+    note_first_copy(context, &vm);
+    let is_reachable = |nic: &Nic| !matches!(nic.network, Some(nic::Network::User(_)));
+    if let Some(spec) = &vm.spec
+        && let Some(cloud_init) = &spec.cloud_init
+        && spec.nics.iter().any(is_reachable)
+        && without_ssh.is_none()
+    {
+        let mut command = format!("plasmavmc vm ssh {}", vm.name);
+        // `vm ssh` finds these by itself.
+        let found = guest::own_private_keys(&cloud_init.ssh_keys);
+        if let Some(key) = private_key.filter(|_| found.is_empty()) {
+            command.push_str(&format!(" -- -i {}", quoted(&key.to_string_lossy())));
+        }
+        let when = match addresses(&vm).next().is_some() || !vm.guest_addresses.is_empty() {
+            true => "log in",
+            false => "log in once 'plasmavmc vm list' shows its address",
+        };
+        context.screen.note(&format!("{when}: {command}"));
+    }
+    Ok(())
+}
+
+fn note_chosen_copies(context: &Context, vm: &Vm) {
+    if vm.spec.as_ref().is_some_and(|spec| spec.copies > 1) {
+        let name = &vm.name;
+        context.screen.note(&format!(
+            "the disks are replicated on two hosts, so the VM survives a host failure; 'plasmavmc \
+             vm update {name} --copies 1' saves space and makes writes faster"
+        ));
+    }
+}
+
+fn note_first_copy(context: &Context, vm: &Vm) {
+    if vm
+        .replication
+        .as_ref()
+        .is_some_and(|replication| replication.in_sync.len() < 2)
+    {
+        let name = &vm.name;
+        context.screen.note(&format!(
+            "the disks are syncing to another host: 'plasmavmc vm get {name}' shows when the VM \
+             is protected"
+        ));
+    }
+}
+
+/// What to do for `vm ssh` if the VM does not accept its connections.
+fn without_ssh(spec: &VmSpec) -> Option<String> {
+    let allowed = AllowedPorts::new(&spec.allowed_ports).ok()?;
+    let is_exposed = spec
+        .exposed_ports
+        .iter()
+        .any(|exposed| exposed.guest_port == u32::from(SSH));
+    let name = &spec.name;
+    (!allowed.contains(SSH) && !is_exposed).then(|| {
+        let more = allowed.with(NonZeroU16::new(SSH));
+        format!("'vm ssh' needs port 22, which is not allowed: 'plasmavmc vm update {name} --allow {more}' allows it")
+    })
+}
+
+pub(super) fn shown(context: &Context, vm: &Vm) -> Result<(), Failure> {
+    if context.screen.quiet && context.screen.form == Form::Table {
+        return show::print(&vm.id);
+    }
+    context.screen.one(vm, || format!("{}\nid {}", vm_line(vm), vm.id))
+}
+
+/// The operation that starts the VM: the one that the VM names, otherwise the VM's newest one.
+pub(super) async fn operation_of(
+    context: &Context,
+    vm: &Vm,
+) -> Result<Option<plasmavmc_proto::api::Operation>, Failure> {
+    if uuid::Uuid::try_parse(&vm.operation).is_ok() {
+        let request = GetOperationRequest {
+            id: vm.operation.clone(),
+        };
+        return context.client.ask("get the operation", request).await.map(Some);
+    }
+    Ok(operations::all(context, &vm.id, true, 1).await?.into_iter().next())
+}
+
+/// Reads the file first; flags override it.
+fn request(args: CreateArgs, defaults: &VmDefaults) -> Result<CreateVmRequest, Failure> {
+    let mut request = CreateVmRequest::default();
+    if let Some(file) = &args.file {
+        request = read_over(&request, file)?;
+    }
+    if let Some(name) = args.name {
+        request.name = name;
+    }
+    if request.name.is_empty() {
+        return Err(Failure::Usage(
+            "the VM has no name; use plasmavmc vm create NAME, or set name: in the file".to_owned(),
+        ));
+    }
+    set(&mut request.vcpus, args.vcpus);
+    set(&mut request.memory_mb, args.memory);
+    set(&mut request.vmid, args.vmid);
+    request.labels.extend(args.labels);
+    request.exposed_ports.extend(args.expose);
+    set(&mut request.allowed_ports, args.allow);
+    request.powered_off |= args.stopped;
+    let (has_image, has_iso) = (args.image.is_some(), !args.isos.is_empty());
+    let has_disk = !request.disks.is_empty() || !args.disks.is_empty();
+    if has_image || args.size.is_some() || args.pool.is_some() || (has_iso && !has_disk) {
+        // Only an image can decide about the size.
+        let size_mb = args.size.or((!has_image).then_some(defaults.disk_mb));
+        let root = DiskArg::root(args.image.unwrap_or_default(), size_mb, args.pool);
+        request.disks.insert(0, root.named(&request.name, 0, None));
+    }
+    for disk in args.disks {
+        let disk = disk
+            .beside(&request.disks)
+            .named(&request.name, request.disks.len(), None);
+        request.disks.push(disk);
+    }
+    for mut nic in args.nics {
+        if nic.name.is_empty() {
+            nic.name = format!("net{}", request.nics.len());
+        }
+        request.nics.push(nic);
+    }
+    add_discs(&mut request, args.isos, args.cdroms);
+    if has_image || has_iso {
+        set_usual(&mut request, defaults);
+    }
+    if has_image || args.guest != GuestArgs::default() {
+        let cloud_init = request.cloud_init.get_or_insert_with(CloudInit::default);
+        guest::set_up(cloud_init, args.guest)?;
+    }
+    set_board(&mut request, args.board);
+    set_policy(&mut request, args.policy);
+    let boots = request.direct_boot.is_some() || !request.disks.is_empty() || !request.cdroms.is_empty();
+    let missing = match (request.vcpus, request.memory_mb) {
+        (0, _) if boots => "the VM has no vCPUs; add --vcpus 1 --memory 512M",
+        (0, _) => {
+            "an image or a VM size is required; add --image debian-12 for a ready-to-use guest, \
+             or --vcpus 1 --memory 512M"
+        }
+        (_, 0) => "the VM has no memory; add --memory 512M",
+        _ => return Ok(request),
+    };
+    Err(Failure::Usage(missing.to_owned()))
+}
+
+/// Adds a CD-ROM drive for each image of the cluster, and for each file of the host.
+fn add_discs(request: &mut CreateVmRequest, isos: Vec<String>, files: Vec<String>) {
+    let of_cluster = isos.into_iter().map(|iso| (None, iso));
+    let of_host = files.into_iter().map(|file| {
+        let location = Some(disk_location::Location::Path(file));
+        (Some(DiskLocation { location }), String::new())
+    });
+    for (image, iso) in of_cluster.chain(of_host) {
+        let name = format!("cd{}", request.cdroms.len());
+        request.cdroms.push(Cdrom { name, image, iso });
+    }
+}
+
+/// Sets what neither the user nor the file has said about a VM with an image or an ISO.
+pub fn set_usual(request: &mut CreateVmRequest, defaults: &VmDefaults) {
+    if request.vcpus == 0 {
+        request.vcpus = defaults.vcpus;
+    }
+    if request.memory_mb == 0 {
+        request.memory_mb = defaults.memory_mb;
+    }
+    if request.nics.is_empty() {
+        request.nics.push(Nic {
+            name: "net0".to_owned(),
+            network: Some(nic::Network::Named(defaults.network.clone())),
+            ..Nic::default()
+        });
+    }
+}
+
+fn set<T>(field: &mut T, given: Option<T>) {
+    if let Some(given) = given {
+        *field = given;
+    }
+}
+
+/// Lists that are given replace those of the request.
+fn replace<T>(list: &mut Vec<T>, given: Vec<T>) {
+    if !given.is_empty() {
+        *list = given;
+    }
+}
+
+pub(super) fn set_board(request: &mut CreateVmRequest, args: BoardArgs) {
+    if let Some(kernel) = args.kernel {
+        let boot = request.direct_boot.get_or_insert_with(DirectBoot::default);
+        boot.kernel = kernel;
+        set(&mut boot.initrd, args.initrd);
+        set(&mut boot.cmdline, args.cmdline);
+    }
+    if args.secure_boot {
+        request.set_firmware(Firmware::UefiSecureBoot);
+    } else if args.uefi {
+        request.set_firmware(Firmware::Uefi);
+    }
+    request.tpm |= args.tpm;
+    set(&mut request.machine, args.machine);
+    if args.cpu.is_some() || args.sockets.is_some() {
+        let cpu = request.cpu.get_or_insert_with(Cpu::default);
+        set(&mut cpu.model, args.cpu);
+        set(&mut cpu.sockets, args.sockets);
+    }
+    replace(&mut request.boot_order, args.boot_order);
+    set(&mut request.display, args.display.map(i32::from));
+}
+
+pub(super) fn set_policy(request: &mut CreateVmRequest, args: PolicyArgs) {
+    set(&mut request.agent, args.agent.map(i32::from));
+    set(&mut request.ha, args.ha.map(i32::from));
+    set(&mut request.copies, args.copies);
+    request.priority = args.priority.or(request.priority);
+    request.restart = args.restart.or(request.restart);
+    replace(&mut request.depends_on, args.depends_on);
+    set(
+        &mut request.start_delay_s,
+        args.start_delay
+            .map(|delay| u32::try_from(delay.as_secs()).unwrap_or(u32::MAX)),
+    );
+    set(&mut request.ready_when, args.ready_when.map(Some));
+    request.start_paused |= args.start_paused;
+    request.protected |= args.protected;
+    set(&mut request.notes, args.notes);
+    let given = Affinity {
+        hosts: args.hosts,
+        apart_from: args.apart_from,
+        together_with: args.together_with,
+        prefer_hosts: args.prefer_host,
+        prefer_apart_from: args.prefer_apart_from,
+        prefer_together_with: args.prefer_together_with,
+    };
+    if given != Affinity::default() {
+        let affinity = request.affinity.get_or_insert_with(Affinity::default);
+        replace(&mut affinity.hosts, given.hosts);
+        replace(&mut affinity.apart_from, given.apart_from);
+        replace(&mut affinity.together_with, given.together_with);
+        replace(&mut affinity.prefer_hosts, given.prefer_hosts);
+        replace(&mut affinity.prefer_apart_from, given.prefer_apart_from);
+        replace(&mut affinity.prefer_together_with, given.prefer_together_with);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+    use plasmavmc_proto::api::{
+        AgentPolicy, Dependency, Disk, ExposedPort, HaPolicy, Image, ListImagesResponse, RestartPolicy,
+        SetSshKeysResponse, Volume,
+    };
+    use prost::Message;
+    use tonic::Status;
+
+    use super::*;
+    use crate::args::{Cli, Command, Global, VmCommand};
+    use crate::fake::{Fake, one};
+    use crate::show::Screen;
+
+    fn parsed(line: &str) -> Result<(Global, CreateArgs), String> {
+        let words = format!("plasmavmc vm create {line}");
+        let cli = Cli::try_parse_from(words.split_whitespace()).map_err(|error| error.to_string())?;
+        match cli.command {
+            Some(Command::Vm(VmCommand::Create(args))) => Ok((cli.global, *args)),
+            _ => Err("no create".to_owned()),
+        }
+    }
+
+    fn made(line: &str) -> Result<CreateVmRequest, String> {
+        let (_, args) = parsed(line)?;
+        request(args, &VmDefaults::default()).map_err(|failure| failure.to_string())
+    }
+
+    fn minimal() -> CreateVmRequest {
+        CreateVmRequest {
+            name: "web".to_owned(),
+            vcpus: 2,
+            memory_mb: 4096,
+            ..CreateVmRequest::default()
+        }
+    }
+
+    #[test]
+    fn flags_become_a_request() {
+        assert_eq!(made("web --vcpus 2 --memory 4G"), Ok(minimal()));
+        let line = "web --vcpus 2 -m 4G --vmid 101 --stopped --disk pool=p,size=1G --disk path=/b,size=2G --nic user \
+                    --cdrom /a.iso --kernel /k --initrd /i --cmdline quiet --uefi --tpm --machine q35 --cpu max \
+                    --sockets 2 --agent optional --ha --priority 200 --restart never --depends-on db:running \
+                    --start-delay 5s --start-paused --host h1 --apart-from db";
+        let disk = |name: &str, size_mb, location| Disk {
+            name: name.to_owned(),
+            size_mb,
+            location: Some(DiskLocation {
+                location: Some(location),
+            }),
+            ..Disk::default()
+        };
+        let volume = Volume {
+            pool: "p".to_owned(),
+            volume: "web-disk0".to_owned(),
+        };
+        let iso = disk_location::Location::Path("/a.iso".to_owned());
+        let expected = CreateVmRequest {
+            vmid: 101,
+            powered_off: true,
+            disks: vec![
+                disk("disk0", 1024, disk_location::Location::Volume(volume)),
+                disk("disk1", 2048, disk_location::Location::Path("/b".to_owned())),
+            ],
+            nics: vec![Nic {
+                name: "net0".to_owned(),
+                network: Some(nic::Network::User(true)),
+                ..Nic::default()
+            }],
+            cdroms: vec![Cdrom {
+                name: "cd0".to_owned(),
+                image: Some(DiskLocation { location: Some(iso) }),
+                ..Cdrom::default()
+            }],
+            direct_boot: Some(DirectBoot {
+                kernel: "/k".to_owned(),
+                initrd: "/i".to_owned(),
+                cmdline: "quiet".to_owned(),
+            }),
+            firmware: Firmware::Uefi.into(),
+            tpm: true,
+            machine: "q35".to_owned(),
+            cpu: Some(Cpu {
+                sockets: 2,
+                model: "max".to_owned(),
+            }),
+            agent: AgentPolicy::Optional.into(),
+            ha: HaPolicy::On.into(),
+            priority: Some(200),
+            restart: Some(RestartPolicy {
+                never: true,
+                ..RestartPolicy::default()
+            }),
+            depends_on: vec![Dependency {
+                vm: "db".to_owned(),
+                until: 1,
+            }],
+            start_delay_s: 5,
+            start_paused: true,
+            affinity: Some(Affinity {
+                hosts: vec!["h1".to_owned()],
+                apart_from: vec!["db".to_owned()],
+                ..Affinity::default()
+            }),
+            ..minimal()
+        };
+        assert_eq!(made(line), Ok(expected));
+    }
+
+    #[test]
+    fn a_vm_that_has_something_to_run_is_only_asked_for_its_size() {
+        for (flags, says) in [
+            ("", "an image or a VM size is required"),
+            ("--kernel /k", "add --vcpus 1"),
+        ] {
+            let incomplete = made(&format!("web {flags}")).unwrap_err();
+            assert!(incomplete.contains(says), "{incomplete}");
+        }
+    }
+
+    #[test]
+    fn a_vm_can_say_when_it_is_ready() {
+        let request = made("web --vcpus 2 -m 4G --ready-when port:80").unwrap();
+        assert_eq!(request.ready_when.map(|when| when.port), Some(80));
+    }
+
+    #[test]
+    fn each_exposed_port_is_asked_for() {
+        let request = made("web --vcpus 2 -m 4G --expose 8080:80 --expose 443:443").unwrap();
+        let ports = request.exposed_ports.iter();
+        let ports: Vec<_> = ports.map(|exposed| (exposed.port, exposed.guest_port)).collect();
+        assert_eq!(ports, [(8080, 80), (443, 443)]);
+    }
+
+    #[test]
+    fn who_leaves_out_port_22_hears_that_ssh_needs_it() {
+        let note = |allowed: &str, exposed: &[u32]| {
+            let exposed = exposed.iter().map(|port| ExposedPort {
+                port: 2022,
+                guest_port: *port,
+            });
+            without_ssh(&VmSpec {
+                name: "web".to_owned(),
+                allowed_ports: allowed.to_owned(),
+                exposed_ports: exposed.collect(),
+                ..VmSpec::default()
+            })
+        };
+        assert!(note("80,443", &[]).unwrap().contains("vm update web --allow 22,80,443"));
+        assert_eq!(
+            [note("", &[]), note("20-25", &[]), note("80", &[22])],
+            [None, None, None]
+        );
+    }
+
+    #[test]
+    fn an_image_brings_all_that_its_guest_needs() {
+        let dir = tempfile::tempdir().unwrap();
+        let key = dir.path().join("me.pub");
+        std::fs::write(&key, "ssh-ed25519 AAAA me\n").unwrap();
+        let line = format!("web --image debian-12 --ssh-key {}", key.display());
+        let volume = Volume {
+            pool: "default".to_owned(),
+            volume: "web-root".to_owned(),
+        };
+        let root = Disk {
+            name: "root".to_owned(),
+            location: Some(DiskLocation {
+                location: Some(disk_location::Location::Volume(volume)),
+            }),
+            image: "debian-12".to_owned(),
+            ..Disk::default()
+        };
+        let card = Nic {
+            name: "net0".to_owned(),
+            network: Some(nic::Network::Named("private".to_owned())),
+            ..Nic::default()
+        };
+        let cloud_init = CloudInit {
+            ssh_keys: vec!["ssh-ed25519 AAAA me".to_owned()],
+            ..CloudInit::default()
+        };
+        let expected = CreateVmRequest {
+            memory_mb: 2048,
+            disks: vec![root],
+            nics: vec![card],
+            cloud_init: Some(cloud_init),
+            ..minimal()
+        };
+        assert_eq!(made(&line), Ok(expected));
+        let chosen = "--vcpus 4 -m 8G --size 40G --disk pool=p,size=1G --nic user --user me --password-hash $6$a$b";
+        let request = made(&format!("{line} {chosen}")).unwrap();
+        assert_eq!((request.vcpus, request.memory_mb, request.nics.len()), (4, 8192, 1));
+        let disks = request.disks.iter().map(|disk| (disk.name.as_str(), disk.size_mb));
+        assert_eq!(disks.collect::<Vec<_>>(), [("root", 40_960), ("disk1", 1024)]);
+        let cloud_init = request.cloud_init.unwrap();
+        assert_eq!(
+            (cloud_init.user.as_str(), cloud_init.password_hash.as_str()),
+            ("me", "$6$a$b")
+        );
+    }
+
+    #[test]
+    fn a_vm_to_install_by_hand_has_its_discs_and_no_cloud_init() {
+        let request = made("win --disk size=64G --iso win11 --iso virtio-win --memory 4G").unwrap();
+        let drives = request.cdroms.iter();
+        let discs: Vec<_> = drives.map(|drive| (drive.name.as_str(), drive.iso.as_str())).collect();
+        assert_eq!(discs, [("cd0", "win11"), ("cd1", "virtio-win")]);
+        assert_eq!((request.vcpus, request.memory_mb, request.nics.len()), (2, 4096, 1));
+        assert_eq!((request.disks[0].size_mb, request.cloud_init), (65_536, None));
+        assert_eq!(request.disks.len(), 1);
+    }
+
+    #[test]
+    fn a_vm_to_install_by_hand_has_a_first_disk_like_one_from_an_image() {
+        for (line, size_mb, pool) in [
+            ("old --iso debian", 10_240, "default"),
+            ("old --iso debian --size 20G --pool nas", 20_480, "nas"),
+        ] {
+            let disks = made(line).unwrap().disks;
+            let volume = Volume {
+                pool: pool.to_owned(),
+                volume: "old-root".to_owned(),
+            };
+            let location = disks[0].location.clone().and_then(|location| location.location);
+            assert_eq!(location, Some(disk_location::Location::Volume(volume)), "{line}");
+            assert_eq!((disks.len(), disks[0].size_mb), (1, size_mb), "{line}");
+        }
+    }
+
+    #[test]
+    fn flags_go_over_the_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("web.yaml");
+        std::fs::write(
+            &path,
+            "name: web\nvcpus: 1\nmemory_mb: 4G\nnics: [{name: net0, user: true}]\n",
+        )
+        .unwrap();
+        let request = made(&format!("--file {} --vcpus 2 --nic bridge=br0", path.display())).unwrap();
+        assert_eq!(
+            (request.name.as_str(), request.vcpus, request.memory_mb),
+            ("web", 2, 4096)
+        );
+        assert_eq!(
+            request.nics.iter().map(|nic| nic.name.as_str()).collect::<Vec<_>>(),
+            ["net0", "net1"]
+        );
+    }
+
+    #[test]
+    fn what_is_missing_is_named() {
+        let table = [
+            ("--vcpus 1 --memory 1G", "no name; use plasmavmc vm create NAME"),
+            ("web --memory 1G", "--vcpus 1"),
+            ("web --vcpus 1", "--memory 512M"),
+        ];
+        for (line, says) in table {
+            let error = made(line).unwrap_err();
+            assert!(error.contains(says), "{line}: {error}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_refusal_names_what_was_typed_and_for_programs_the_field() {
+        let image = Image {
+            name: "debian-12".to_owned(),
+            ..Image::default()
+        };
+        let images = ListImagesResponse { images: vec![image] };
+        let fake = Fake::answering(move |call, request| match call {
+            "ListImages" => one(&images),
+            "WhoAmI" => one(&plasmavmc_proto::api::WhoAmIResponse::default()),
+            "SetSshKeys" => one(&SetSshKeysResponse::default()),
+            "CreateVm" if CreateVmRequest::decode(request).unwrap().exposed_ports.len() == 2 => {
+                Err(Status::invalid_argument("exposed_ports[1].port is 81, taken"))
+            }
+            "CreateVm" if !CreateVmRequest::decode(request).unwrap().exposed_ports.is_empty() => {
+                Err(Status::invalid_argument("exposed_ports needs a network card"))
+            }
+            "GetVmDefaults" => Err(Status::unimplemented("too old")),
+            _ => Err(Status::invalid_argument("disks[0].size_mb is 0 MB")),
+        })
+        .await;
+        for (flags, form, says) in [
+            ("--disk pool=p,size=1G", "table", "size= of disk0 is 0 MB"),
+            ("--disk pool=p,size=1G", "json", "disks[0].size_mb is 0 MB"),
+            ("--image debian-12 --size 1M", "table", "--size is 0 MB"),
+            ("--expose 80:80 --expose 81:80", "table", "--expose is 81, taken"),
+            ("--expose 80:80", "table", "--expose needs a network card"),
+        ] {
+            let line = format!("web --vcpus 1 --memory 1G {flags} -o {form} --server {}", fake.address);
+            let (global, args) = parsed(&line).unwrap();
+            let context = Context::new(&global, Screen::of(&global)).unwrap();
+            let failure = run(&context, args).await.unwrap_err().to_string();
+            assert!(failure.ends_with(says), "{failure}");
+        }
+    }
+}

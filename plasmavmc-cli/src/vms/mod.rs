@@ -1,0 +1,65 @@
+//! `plasmavmc vm`.
+
+mod change;
+mod clone;
+mod confirm;
+mod console;
+mod create;
+mod export;
+mod exposed;
+mod file;
+mod guest;
+mod in_turn;
+mod kept;
+mod look;
+mod milestone;
+mod power;
+mod proxy;
+mod screen;
+mod set;
+pub mod snapshots;
+mod ssh;
+mod watch;
+
+use crate::args::VmCommand;
+use crate::context::Context;
+use crate::failure::Failure;
+
+pub use confirm::{confirm, is_asked};
+pub use create::set_usual;
+pub use exposed::note as note_exposed_ports;
+pub use file::read as read_text;
+pub use guest::{choose_keys, comment_of, keys_of};
+pub use look::{all_vms, current};
+pub use milestone::reach;
+pub use snapshots::before as snapshot_before;
+pub use ssh::{quoted, quoted_if_needed};
+
+pub async fn run(context: &Context, command: VmCommand) -> Result<(), Failure> {
+    match command {
+        VmCommand::Create(args) => create::run(context, *args).await,
+        VmCommand::Clone(args) => clone::run(context, args).await,
+        VmCommand::Get(args) => look::get(context, args).await,
+        VmCommand::List(args) => look::list(context, args).await,
+        VmCommand::Start(args) => power::start(context, args).await,
+        VmCommand::Stop(args) => power::stop(context, args).await,
+        VmCommand::Reboot(args) => power::reboot(context, args).await,
+        VmCommand::Restart(args) => power::restart(context, args).await,
+        VmCommand::Reset(args) => power::reset(context, args).await,
+        VmCommand::Pause(args) => power::pause(context, args).await,
+        VmCommand::Resume(args) => power::resume(context, args).await,
+        VmCommand::Migrate(args) => power::migrate(context, args).await,
+        VmCommand::Recover(args) => power::recover(context, args).await,
+        VmCommand::Delete(args) => power::delete(context, args).await,
+        VmCommand::Update(args) => change::run(context, *args).await,
+        VmCommand::Console(args) => console::run(context, args).await,
+        VmCommand::Ssh(args) => ssh::run(context, args).await,
+        VmCommand::Proxy(args) => proxy::run(context, args).await,
+        VmCommand::Screen(args) => screen::run(context, args).await,
+        VmCommand::Snapshot(command) => snapshots::run(context, command).await,
+        VmCommand::Export { vm, directory } => export::run(context, &vm, &directory).await,
+        VmCommand::Explain(args) => look::explain(context, args).await,
+        VmCommand::Usage(args) => look::usage(context, args).await,
+        VmCommand::Watch(args) => watch::run(context, args).await,
+    }
+}

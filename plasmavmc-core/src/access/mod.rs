@@ -1,0 +1,5 @@
+//! Authentication and authorization.
+
+pub mod logins;
+pub mod rekey;
+pub mod scope;

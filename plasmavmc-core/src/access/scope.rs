@@ -1,0 +1,334 @@
+//! Which VMs a caller sees, and how much they may use.
+//!
+//! A user can be limited to the VMs with one label. For such a user, other VMs do not exist. Whoever looks for a VM, or
+//! shows one, asks [`Scope`].
+//!
+//! Must never: give a limited user the name of another VM.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+
+use plasmavmc_types::{
+    DiskWork, Invalid, LabelKey, LabelValue, NicNetwork, Operation, UserName, VmDefaults, VmId, VmName, VmRecord,
+    VmRecordParts, VmRef, VmSpec, VmSpecFields,
+};
+
+use crate::code::Code;
+use crate::snapshots;
+use crate::stored::{Entry, Key, Limits, User};
+use crate::transaction::Transaction;
+use crate::view::ClusterView;
+use crate::vms::lifecycle::{Rejection, refusal};
+use crate::vms::visible::running_memory_mb;
+
+/// What messages to a limited user call another VM.
+const OTHER: &str = "of-another-user";
+
+/// The VMs that a caller sees and touches.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub enum Scope {
+    #[default]
+    All,
+    /// Those with this label, because the user is limited to them.
+    Only {
+        user: UserName,
+        key: LabelKey,
+        value: LabelValue,
+    },
+}
+
+impl Scope {
+    pub fn of(name: &UserName, user: &User) -> Self {
+        match &user.only {
+            None => Self::All,
+            Some(limits) => Self::Only {
+                user: name.clone(),
+                key: limits.key.clone(),
+                value: limits.value.clone(),
+            },
+        }
+    }
+
+    pub fn is_limited(&self) -> bool {
+        *self != Self::All
+    }
+
+    /// The defaults for a new VM of the caller, who may be limited to other networks than the usual one.
+    pub fn vm_defaults(&self, view: &ClusterView) -> VmDefaults {
+        let mut defaults = VmDefaults::default();
+        if let Self::Only { user, .. } = self
+            && let Some(limits) = view.users.get(user).and_then(|user| user.value.only.as_ref())
+            && !limits.network_names().contains(&defaults.network.as_str())
+            && let Some(first) = limits.networks.first()
+        {
+            defaults.network = first.to_string();
+        }
+        defaults
+    }
+
+    /// Whether a VM with this specification is one of them.
+    pub fn has(&self, spec: &VmSpec) -> bool {
+        match self {
+            Self::All => true,
+            Self::Only { key, value, .. } => spec.labels.get(key) == Some(value),
+        }
+    }
+
+    pub fn sees(&self, view: &ClusterView, vm: VmId) -> bool {
+        let record = view.vms.get(&vm).and_then(|vm| vm.record.as_ref());
+        !self.is_limited() || record.is_some_and(|record| self.has(record.value.spec()))
+    }
+
+    /// Whether the caller may hear of a VM through the id of an operation or a request. Only those who began it, or saw
+    /// its VM, know this id. So it is enough for a VM that is gone, which has no labels any more.
+    pub fn sees_or_saw(&self, view: &ClusterView, vm: VmId) -> bool {
+        let is_gone = view.vms.get(&vm).is_none_or(|vm| vm.record.is_none());
+        is_gone || self.sees(view, vm)
+    }
+
+    /// Whether the caller finds an operation in lists: it is about a VM that the caller sees, or the caller asked for it.
+    pub fn lists(&self, view: &ClusterView, operation: &Operation) -> bool {
+        match (self, operation.vm()) {
+            (Self::All, _) => true,
+            (_, Some(vm)) => self.sees(view, vm),
+            (Self::Only { user, .. }, None) => operation.requester.as_ref().is_some_and(|by| by.name == user.as_str()),
+        }
+    }
+
+    /// Whether the caller may follow an operation by its id. Anybody who asks for an image joins the pull of it.
+    pub fn follows(&self, view: &ClusterView, operation: &Operation) -> bool {
+        self.lists(view, operation)
+            || operation.task.image().is_some()
+            || operation.vm().is_some_and(|vm| self.sees_or_saw(view, vm))
+    }
+
+    /// The cluster, to check a request against and to explain it: other VMs take their room, addresses and ports, but
+    /// cannot be found by name or number, and messages do not name them.
+    pub fn told<'a>(&self, view: &'a ClusterView) -> Cow<'a, ClusterView> {
+        if !self.is_limited() {
+            return Cow::Borrowed(view);
+        }
+        // Requests and audit records are many, and nobody is told of them here.
+        let mut told = ClusterView {
+            revision: view.revision,
+            config: view.config.clone(),
+            vms: view.vms.clone(),
+            hosts: view.hosts.clone(),
+            networks: view.networks.clone(),
+            addresses: view.addresses.clone(),
+            exposed_ports: view.exposed_ports.clone(),
+            images: view.images.clone(),
+            operations: view.operations.clone(),
+            decisions: view.decisions.clone(),
+            names: view.names.clone(),
+            numbers: view.numbers.clone(),
+            ..ClusterView::default()
+        };
+        told.names.retain(|_, vm| self.sees(view, vm.value));
+        told.numbers.retain(|_, vm| self.sees(view, vm.value));
+        for vm in told.vms.values_mut() {
+            vm.record = vm.record.take().and_then(|mut record| {
+                if !self.has(record.value.spec()) {
+                    record.value = nameless(record.value).ok()?;
+                }
+                Some(record)
+            });
+        }
+        Cow::Owned(told)
+    }
+
+    /// Checks the limits of the user before a VM gets this specification. If the VM takes more than before, the
+    /// transaction also writes the record of the user: so of two such changes at once only one succeeds, and the other
+    /// one is decided again.
+    pub fn charged(
+        &self,
+        view: &ClusterView,
+        vm: VmId,
+        wanted: &VmSpec,
+        write: Transaction,
+    ) -> Result<Transaction, Rejection> {
+        self.charge(view, vm, wanted, amounts_of(view, vm, wanted, 0), write)
+    }
+
+    /// The same before a VM gets one more snapshot.
+    pub fn charged_snapshot(&self, view: &ClusterView, vm: VmId, write: Transaction) -> Result<Transaction, Rejection> {
+        match spec_of(view, vm) {
+            Some(spec) => self.charge(view, vm, spec, amounts_of(view, vm, spec, 1), write),
+            None => Ok(write),
+        }
+    }
+
+    /// Checks that the limits leave room for `count` new VMs like this one. `vm` is an id that no VM has.
+    pub fn check_clones(&self, view: &ClusterView, vm: VmId, spec: &VmSpec, count: u64) -> Result<(), Rejection> {
+        self.charge(
+            view,
+            vm,
+            spec,
+            amounts_of(view, vm, spec, 0).map(|amount| amount * count),
+            Transaction::new(),
+        )
+        .map(drop)
+    }
+
+    /// Refuses a user with a disk quota what takes space that the quota cannot count.
+    pub fn refuse_uncounted(&self, view: &ClusterView, what: &str) -> Result<(), Rejection> {
+        let Self::Only { user, .. } = self else { return Ok(()) };
+        let limits = view.users.get(user).and_then(|known| known.value.only.as_ref());
+        if limits.is_some_and(|limits| limits.most.disk_mb == 0) {
+            return Ok(());
+        }
+        let message = format!("user {user} has a disk quota and therefore cannot {what}: ask an admin");
+        Err(refusal(Code::PermissionDenied, "NOT_ALLOWED", message))
+    }
+
+    fn charge(
+        &self,
+        view: &ClusterView,
+        vm: VmId,
+        wanted: &VmSpec,
+        needs: [u64; 3],
+        write: Transaction,
+    ) -> Result<Transaction, Rejection> {
+        let Self::Only { user, .. } = self else {
+            return Ok(write);
+        };
+        let known = view.users.get(user);
+        let known = known.filter(|known| Self::of(user, &known.value) == *self);
+        let Some((known, limits)) = known.and_then(|known| Some((known, known.value.only.as_ref()?))) else {
+            let message = format!("user {user} was removed or changed during the request: log in again");
+            return Err(refusal(Code::Aborted, "USER_CHANGED", message));
+        };
+        refuse_privileges(user, limits, wanted, spec_of(view, vm))?;
+        refuse_foreign_label(view, user, wanted, spec_of(view, vm))?;
+        let has_run = view.vms.get(&vm).is_some_and(|vm| vm.status.is_some());
+        if has_run && spec_of(view, vm).is_some_and(|before| !before.own_volumes().is_subset(&wanted.own_volumes())) {
+            self.refuse_uncounted(view, "remove a disk from a VM, because the volume stays in its pool")?;
+        }
+        let (mut used, mut had) = ([0_u64; 3], [0_u64; 3]);
+        let is_counted = |record: &&VmRecord| !record.is_deleted() && self.has(record.spec());
+        for record in view.vm_records().filter(is_counted) {
+            let takes = amounts_of(view, record.id(), record.spec(), 0);
+            used = [0, 1, 2].map(|kind| used[kind] + takes[kind]);
+            if record.id() == vm {
+                had = takes;
+            }
+        }
+        let most = limits.most;
+        let mut takes_more = false;
+        for (kind, (what, unit, most)) in [
+            ("VM", "", most.vms),
+            ("memory", " MB", most.memory_mb),
+            ("disk", " MB", most.disk_mb),
+        ]
+        .into_iter()
+        .enumerate()
+        {
+            let (used, more) = (used[kind], needs[kind].saturating_sub(had[kind]));
+            let is_limited = most > 0 && more > 0;
+            if is_limited && used + more > most {
+                let message = format!(
+                    "{what} quota exceeded for user {user}: limit {most}{unit}, {used}{unit} in \
+                     use, {more}{unit} more requested. Free up resources, or ask an admin to \
+                     raise the quota"
+                );
+                return Err(refusal(Code::ResourceExhausted, "QUOTA_EXCEEDED", message));
+            }
+            takes_more |= is_limited;
+        }
+        Ok(match takes_more {
+            true => write
+                .expect(Key::User(user.clone()), known.revision)
+                .put(Entry::User(user.clone(), known.value.clone())),
+            false => write,
+        })
+    }
+}
+
+/// Finds a VM that a specification refers to, in a view from [`Scope::told`]. A rule about a VM binds that one too, so
+/// knowing the id of a hidden VM is not enough. References that the specification had `before` stay valid.
+pub fn find_referenced(told: &ClusterView, reference: &VmRef, before: Option<&VmSpec>) -> Option<VmId> {
+    let is_hidden = |vm: VmId| told.vm_name(vm) == OTHER && told.names.values().all(|named| named.value != vm);
+    let is_had = |vm: &VmId| before.is_some_and(|before| before.referenced_vms().contains(vm));
+    told.find(reference).filter(|vm| !is_hidden(*vm) || is_had(vm))
+}
+
+fn spec_of(view: &ClusterView, vm: VmId) -> Option<&VmSpec> {
+    Some(view.vms.get(&vm)?.record.as_ref()?.value.spec())
+}
+
+/// Refuses what would take something from other users, unless the VM has it already.
+fn refuse_privileges(
+    user: &UserName,
+    limits: &Limits,
+    wanted: &VmSpec,
+    before: Option<&VmSpec>,
+) -> Result<(), Rejection> {
+    let (allowed, had) = (limits.network_names(), before.map_or(&[][..], |before| &before.nics));
+    let foreign = wanted.nics.iter().find(|nic| {
+        let is_foreign = matches!(&nic.network, NicNetwork::Named(name) if !allowed.contains(&name.as_str()));
+        is_foreign && had.iter().all(|had| had.network != nic.network)
+    });
+    let highest = VmSpecFields::DEFAULT_PRIORITY.max(before.map_or(0, |before| before.priority));
+    let message = match foreign {
+        Some(nic) => format!(
+            "user {user} is not allowed to connect VMs to {}, only to: {}",
+            nic.network,
+            allowed.join(", ")
+        ),
+        None if wanted.priority > highest => {
+            format!("user {user} is not allowed to raise the priority of a VM above {highest}")
+        }
+        None => return Ok(()),
+    };
+    Err(refusal(Code::PermissionDenied, "NOT_ALLOWED", message))
+}
+
+/// Refuses a new label that would charge the VM to another user, and show it to them as their own.
+fn refuse_foreign_label(
+    view: &ClusterView,
+    user: &UserName,
+    wanted: &VmSpec,
+    before: Option<&VmSpec>,
+) -> Result<(), Rejection> {
+    let scopes = view.users.iter().map(|(name, known)| (name, known.value.only.as_ref()));
+    let labels = scopes.filter_map(|(name, limits)| Some((name, (&limits?.key, &limits?.value))));
+    let own = labels.clone().find(|(name, _)| *name == user).map(|(_, label)| label);
+    let has = |spec: &VmSpec, (key, value): (&LabelKey, &LabelValue)| spec.labels.get(key) == Some(value);
+    let is_taken = |label: &_| Some(*label) != own && has(wanted, *label) && !before.is_some_and(|it| has(it, *label));
+    match labels.map(|(_, label)| label).find(is_taken) {
+        Some((key, value)) => {
+            let message = format!(
+                "the label {key}={value} assigns the VM to another user, which requires the admin \
+                 role"
+            );
+            Err(refusal(Code::PermissionDenied, "NOT_ALLOWED", message))
+        }
+        None => Ok(()),
+    }
+}
+
+/// What a VM takes with this specification: VMs, MB of memory, and MB of disks. A running VM has its memory until its next
+/// start, and a snapshot can grow as large as the disks.
+fn amounts_of(view: &ClusterView, vm: VmId, spec: &VmSpec, new_snapshots: u64) -> [u64; 3] {
+    let running_mb = view.vms.get(&vm).map_or(0, running_memory_mb);
+    let being_taken = snapshots::jobs_of(view, vm).filter(|(_, work)| matches!(work, DiskWork::Snapshot { .. }));
+    let stored = snapshots::of(view, vm);
+    let sealed: BTreeSet<_> = snapshots::restorable_snapshots(&stored)
+        .map(|snapshot| snapshot.job)
+        .collect();
+    let snapshots = (sealed.len() + stored.replaced.iter().count() + being_taken.count()) as u64 + new_snapshots;
+    let disks_mb: u64 = spec.disks.iter().map(|disk| disk.size_mb).sum();
+    [1, spec.memory_mb.max(running_mb), disks_mb * (1 + snapshots)]
+}
+
+fn nameless(record: VmRecord) -> Result<VmRecord, Invalid> {
+    let name = VmName::new(OTHER)?;
+    let spec = record.spec().edit(|fields| fields.name = name)?;
+    VmRecord::from_parts(VmRecordParts {
+        spec,
+        ..VmRecordParts::from(record)
+    })
+}
+
+#[cfg(test)]
+mod tests;

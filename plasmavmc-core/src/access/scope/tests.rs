@@ -1,0 +1,263 @@
+use std::num::NonZeroU16;
+
+use plasmavmc_types::{Disk, DiskLocation, ExposedPort, PoolName, Role, ShortName, VmSpecFields};
+
+use super::*;
+use crate::networks::exposed;
+use crate::samples::{Cluster, vm_id};
+use crate::snapshots::tests::{replaced_with, snapshot};
+use crate::stored::{Amounts, Limits};
+use crate::view::Stored;
+
+fn bob() -> UserName {
+    UserName::new("bob").unwrap()
+}
+
+fn user(most: Amounts) -> User {
+    let limits = Limits {
+        networks: Vec::new(),
+        key: LabelKey::new("owner").unwrap(),
+        value: LabelValue::new("bob").unwrap(),
+        most,
+    };
+    User {
+        password_hash: None,
+        role: Role::Operator,
+        secret_sha256: [1; 32],
+        created_at_ms: 1,
+        expires_at_ms: 0,
+        only: Some(limits),
+    }
+}
+
+fn owned(owner: &str) -> impl Fn(&mut VmSpecFields) {
+    let label = (LabelKey::new("owner").unwrap(), LabelValue::new(owner).unwrap());
+    move |fields| fields.labels = [label.clone()].into()
+}
+
+/// VM 1 is Bob's, VM 2 is Alice's, and VM 3 has no label. Each has 1024 MB of memory.
+fn cluster(most: Amounts) -> (Scope, ClusterView) {
+    let cluster = Cluster::of_hosts(1).with_vm_of(1, owned("bob"));
+    let mut view = cluster.with_vm_of(2, owned("alice")).with_vm(3).view;
+    let scope = Scope::of(&bob(), &user(most));
+    view.users.insert(bob(), Stored::new(user(most), 7));
+    (scope, view)
+}
+
+fn spec(view: &ClusterView, vm: u32) -> VmSpec {
+    view.vms[&vm_id(vm)].record.as_ref().unwrap().value.spec().clone()
+}
+
+#[test]
+fn a_limited_user_sees_only_vms_with_the_label() {
+    let (scope, view) = cluster(Amounts::default());
+    for (vm, is_bobs, is_known) in [(1, true, true), (2, false, false), (3, false, false), (4, false, true)] {
+        assert_eq!(scope.sees(&view, vm_id(vm)), is_bobs, "{vm}");
+        assert_eq!(scope.sees_or_saw(&view, vm_id(vm)), is_known, "{vm}");
+        assert!(Scope::All.sees(&view, vm_id(vm)), "{vm}");
+    }
+}
+
+#[test]
+fn a_limited_user_is_not_told_the_names_of_other_vms() {
+    let (scope, mut view) = cluster(Amounts::default());
+    let port = NonZeroU16::new(8080).unwrap();
+    view.put(Entry::ExposedPort(port, vm_id(2)), 1);
+    let told = scope.told(&view);
+    for (vm, is_found) in [("vm1", true), ("vm2", false), ("102", false), ("vm3", false)] {
+        assert_eq!(told.find(&vm.parse().unwrap()).is_some(), is_found, "{vm}");
+        assert!(Scope::All.told(&view).find(&vm.parse().unwrap()).is_some(), "{vm}");
+    }
+    assert_eq!(told.vm_name(vm_id(1)), "vm1");
+    let exposing = spec(&view, 1).edit(|fields| {
+        fields.exposed_ports = vec![ExposedPort { port, guest_port: port }];
+    });
+    let refused = format!("{:?}", exposed::refusals(&told, &exposing.unwrap(), None));
+    assert!(
+        refused.contains("which is already used by VM of-another-user"),
+        "{refused}"
+    );
+}
+
+fn disk(size_mb: u64) -> Disk {
+    let location = DiskLocation::Volume {
+        pool: PoolName::new("default").unwrap(),
+        volume: ShortName::new("root").unwrap(),
+    };
+    Disk::new(ShortName::new("root").unwrap(), location, size_mb)
+}
+
+/// Checks a change of VM `vm`, which may be new. `expected` is part of the refusal; `None`: it is allowed.
+#[track_caller]
+fn check(most: [u64; 3], vm: u32, memory_mb: u64, disk_mb: u64, expected: Option<&str>) {
+    let [vms, memory, disks] = most;
+    let most = Amounts {
+        vms,
+        memory_mb: memory,
+        disk_mb: disks,
+    };
+    let (scope, view) = cluster(most);
+    let wanted = spec(&view, 1).edit(|fields| {
+        fields.memory_mb = memory_mb;
+        fields.disks = vec![disk(disk_mb)];
+    });
+    let charged = scope.charged(&view, vm_id(vm), &wanted.unwrap(), Transaction::new());
+    match (charged, expected) {
+        (Ok(_), None) => {}
+        (Err(refused), Some(words)) => assert!(refused.message.contains(words), "{}", refused.message),
+        (found, _) => panic!("{found:?}"),
+    }
+}
+
+#[test]
+fn a_quota_counts_what_the_vms_of_the_user_take_and_says_what_is_missing() {
+    check([0, 0, 0], 4, 1 << 20, 1 << 20, None);
+    check([2, 2048, 8], 4, 1024, 8, None);
+    let refused = "VM quota exceeded for user bob: limit 1, 1 in use, 1 more requested";
+    check([1, 0, 0], 4, 1024, 8, Some(refused));
+    let refused = "memory quota exceeded for user bob: limit 2047 MB, 1024 MB in use, 1024 MB more requested";
+    check([0, 2047, 0], 4, 1024, 8, Some(refused));
+    let refused = "disk quota exceeded for user bob: limit 7 MB, 0 MB in use, 8 MB more requested";
+    check([0, 0, 7], 4, 1024, 8, Some(refused));
+    // A change of a VM that exists needs only the difference.
+    check([1, 2048, 8], 1, 2048, 8, None);
+    check([1, 2048, 0], 1, 2049, 8, Some("1025 MB more"));
+    // Somebody who has too much already may still shrink a VM.
+    check([1, 512, 0], 1, 768, 8, None);
+}
+
+#[test]
+fn of_two_changes_that_take_more_only_one_succeeds() {
+    let most = Amounts {
+        vms: 2,
+        ..Amounts::default()
+    };
+    let (scope, mut view) = cluster(most);
+    let wanted = spec(&view, 1);
+    let new = |vm| scope.charged(&view, vm_id(vm), &wanted, Transaction::new()).unwrap();
+    let (one, other) = (new(4), new(5));
+    assert!(one.apply_to(&mut view, 8));
+    assert!(!other.apply_to(&mut view, 9));
+    view.users.clear();
+    let refused = scope.charged(&view, vm_id(4), &wanted, Transaction::new());
+    assert_eq!(refused.unwrap_err().reason, "USER_CHANGED");
+}
+
+#[test]
+fn the_limits_of_a_user_are_stored_as_ever() {
+    let limits = user(Amounts {
+        vms: 5,
+        memory_mb: 8192,
+        disk_mb: 200,
+    })
+    .only;
+    let stored = r#"{"key":"owner","value":"bob","most":{"vms":5,"memory_mb":8192,"disk_mb":200}}"#;
+    assert_eq!(serde_json::to_string(&limits).unwrap(), stored);
+    assert_eq!(serde_json::from_str::<Option<Limits>>(stored).unwrap(), limits);
+}
+
+#[test]
+fn a_limited_user_gets_no_other_network_and_no_higher_priority() {
+    let (scope, view) = cluster(Amounts::default());
+    let is_allowed = |edit: &dyn Fn(&mut VmSpecFields)| {
+        let wanted = spec(&view, 1).edit(edit).unwrap();
+        scope.charged(&view, vm_id(1), &wanted, Transaction::new()).is_ok()
+    };
+    for (network, expected) in [("private", true), ("lan", false)] {
+        let (name, mac) = (ShortName::new("net0").unwrap(), "52:54:00:00:00:01".parse().unwrap());
+        let nic = plasmavmc_types::Nic::new(name, mac, NicNetwork::Named(ShortName::new(network).unwrap()));
+        assert_eq!(
+            is_allowed(&|fields| fields.nics = vec![nic.clone()]),
+            expected,
+            "{network}"
+        );
+    }
+    assert!(is_allowed(&|fields| fields.priority = 1));
+    assert!(!is_allowed(&|fields| fields.priority = 255));
+}
+
+#[test]
+fn a_quota_counts_the_memory_that_a_vm_runs_with_and_its_snapshots() {
+    let most = Amounts {
+        vms: 0,
+        memory_mb: 3000,
+        disk_mb: 1500,
+    };
+    let (scope, _) = cluster(most);
+    let with_disk = |fields: &mut VmSpecFields| {
+        owned("bob")(fields);
+        fields.disks = vec![disk(1000)];
+    };
+    let placed = Cluster::of_hosts(1).with_vm_of(1, with_disk).placed(1, 1);
+    for (running_mb, fits) in [(1024, true), (2048, false)] {
+        let mut view = placed
+            .clone()
+            .says_of(1, |status| status.memory_mb = Some(running_mb))
+            .view;
+        view.users.insert(bob(), Stored::new(user(most), 7));
+        let second = spec(&view, 1).edit(|fields| fields.disks.clear()).unwrap();
+        assert_eq!(
+            scope.charged(&view, vm_id(4), &second, Transaction::new()).is_ok(),
+            fits
+        );
+        assert!(scope.charged_snapshot(&view, vm_id(1), Transaction::new()).is_err());
+    }
+}
+
+#[test]
+fn a_disk_quota_cannot_be_avoided_by_removing_disks_or_by_reverting() {
+    let with_quota = |disk_mb| {
+        let mut cluster = crate::snapshots::tests::with_disk(Cluster::of_hosts(1), 1, 1).change(1, |record| {
+            record.with_spec(record.spec().edit(owned("bob")).unwrap()).unwrap()
+        });
+        let user = user(Amounts {
+            disk_mb,
+            ..Amounts::default()
+        });
+        cluster.view.users.insert(bob(), Stored::new(user.clone(), 7));
+        (Scope::of(&bob(), &user), cluster)
+    };
+    for (disk_mb, is_allowed) in [(0, true), (100, false)] {
+        let (scope, Cluster { view, .. }) = with_quota(disk_mb);
+        let without = spec(&view, 1).edit(|fields| fields.disks.clear()).unwrap();
+        assert_eq!(
+            scope.charged(&view, vm_id(1), &without, Transaction::new()).is_ok(),
+            is_allowed
+        );
+    }
+    // The disk of 8 MB, a snapshot, the replaced disk with a snapshot of its own, and the new snapshot.
+    for (disk_mb, is_allowed) in [(40, true), (39, false)] {
+        let (scope, mut cluster) = with_quota(disk_mb);
+        crate::snapshots::tests::change(&mut cluster, 1, |points| {
+            points.snapshots = vec![snapshot(7, false)];
+            points.replaced = Some(replaced_with(vec![snapshot(8, false)]));
+        });
+        assert_eq!(
+            scope
+                .charged_snapshot(&cluster.view, vm_id(1), Transaction::new())
+                .is_ok(),
+            is_allowed
+        );
+    }
+}
+
+#[test]
+fn a_limited_user_cannot_charge_a_vm_to_another_one() {
+    let (scope, mut view) = cluster(Amounts::default());
+    let mut carol = user(Amounts::default());
+    carol.only.as_mut().unwrap().key = LabelKey::new("team").unwrap();
+    view.users
+        .insert(UserName::new("carol").unwrap(), Stored::new(carol, 7));
+    view.users.insert(
+        UserName::new("bobs-script").unwrap(),
+        Stored::new(user(Amounts::default()), 7),
+    );
+    for (key, is_allowed) in [("colour", true), ("team", false)] {
+        let label = (LabelKey::new(key).unwrap(), LabelValue::new("bob").unwrap());
+        let wanted = spec(&view, 1).edit(|fields| fields.labels.extend([label])).unwrap();
+        assert_eq!(
+            scope.charged(&view, vm_id(4), &wanted, Transaction::new()).is_ok(),
+            is_allowed
+        );
+    }
+}

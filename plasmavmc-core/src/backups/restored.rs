@@ -1,0 +1,368 @@
+//! VMs that are created with disks that already have data: from a backup, or from another system.
+//!
+//! Their host writes the disks first. Then one transaction creates the VM as if it had run there and was stopped, so
+//! that no host ever creates blank disks for it.
+//!
+//! Must never: let a copy of a VM use what only the original may have: its addresses, its ports, or files of a host.
+
+use std::collections::BTreeSet;
+
+use plasmavmc_types::{
+    AgentPolicy, AttemptId, Disk, DiskLocation, HaPolicy, HostId, Invalid, LabelKey, LabelValue, MacAddress,
+    NicNetwork, ObservedState, OperationId, Placement, ReadyWhen, RestartPolicy, RestorePoints, VmId, VmName, VmNumber,
+    VmRecord, VmSpec, VmSpecFields, VmStatus, VmStatusFields,
+};
+
+use crate::backups::{OPEN_LABEL, TEST_LABEL};
+use crate::code::Code;
+use crate::networks::addresses::with_addresses;
+use crate::placement::{Loads, Roll};
+use crate::snapshots;
+use crate::stored::{Entry, Key};
+use crate::transaction::Transaction;
+use crate::view::{ClusterView, Heard, Stored, VmView};
+use crate::vms::lifecycle::{Rejection, refusal};
+
+/// Where the numbers of new VMs begin.
+const FIRST_NUMBER: u32 = 100;
+/// Bounds the size of the record of a VM that is restored again and again.
+const MAX_FORMER_IDS: usize = 32;
+
+/// What becomes of a VM in a backup.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// The VM itself, which the cluster no longer has.
+    Same,
+    /// Another VM, which may run beside the original.
+    Copy,
+    /// A VM without a network, which only shows that the guest boots.
+    Test,
+    /// A VM without a network, from which people copy files.
+    Open,
+}
+
+/// A specification that fits this cluster, and what had to change for that.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Adapted {
+    pub spec: VmSpec,
+    pub notes: Vec<String>,
+}
+
+/// The specification of a VM that is made from a backup. `saved` are the names of the disks that the backup has.
+pub fn adapted(
+    view: &ClusterView,
+    (old, saved): (&VmSpec, &BTreeSet<String>),
+    (vm, name): (VmId, &VmName),
+    purpose: Purpose,
+) -> Result<Adapted, Invalid> {
+    let mut notes = Vec::new();
+    let spec = old.edit(|fields| {
+        fields.name = name.clone();
+        adapt_disks(view, fields, saved, purpose, &mut notes);
+        if purpose != Purpose::Same {
+            make_distinct(fields, vm);
+        }
+        match purpose {
+            Purpose::Test => isolate(fields, vm, TEST_LABEL),
+            Purpose::Open => isolate(fields, vm, OPEN_LABEL),
+            Purpose::Same | Purpose::Copy => {}
+        }
+        drop_unknown_hosts(view, fields, &mut notes);
+        let disks = fields.disks.iter().map(|disk| &disk.name);
+        let devices = disks.chain(fields.cdroms.iter().map(|drive| &drive.name));
+        let devices: Vec<_> = devices
+            .chain(fields.nics.iter().map(|nic| &nic.name))
+            .cloned()
+            .collect();
+        fields.boot_order.retain(|name| devices.contains(name));
+    })?;
+    let spec = with_addresses(view, &spec, Some(vm), 0)?;
+    Ok(Adapted { spec, notes })
+}
+
+fn has_image(view: &ClusterView, file: &DiskLocation) -> bool {
+    let DiskLocation::Volume { volume, .. } = file else {
+        return false;
+    };
+    view.images.values().any(|image| image.value.digest.volume() == *volume)
+}
+
+fn adapt_disks(
+    view: &ClusterView,
+    fields: &mut VmSpecFields,
+    saved: &BTreeSet<String>,
+    purpose: Purpose,
+    notes: &mut Vec<String>,
+) {
+    fields.disks.retain(|disk| {
+        let stays = saved.contains(disk.name.as_str()) || purpose == Purpose::Same && disk.own_volume().is_none();
+        if !stays {
+            notes.push(format!("disk {} is not in the backup and is skipped", disk.name));
+        }
+        stays
+    });
+    for disk in fields
+        .disks
+        .iter_mut()
+        .filter(|disk| saved.contains(disk.name.as_str()))
+    {
+        disk.kept_from = None;
+        // A backup has all data of a disk. It shares an image again only if the cluster still has that one.
+        if !matches!(disk.backing.as_slice(), [image] if disk.image.is_some() && has_image(view, &image.location)) {
+            *disk = Disk {
+                backing: Vec::new(),
+                image: None,
+                ..disk.clone()
+            };
+        }
+    }
+    for drive in &mut fields.cdroms {
+        let is_gone = drive.image.as_ref().is_some_and(|image| !has_image(view, image));
+        if let Some(iso) = drive.iso.take_if(|_| is_gone) {
+            notes.push(format!(
+                "drive {} is empty, because the cluster has no image {iso}",
+                drive.name
+            ));
+            drive.image = None;
+        }
+    }
+}
+
+fn make_distinct(fields: &mut VmSpecFields, vm: VmId) {
+    // The id is random. The addresses follow from it, so that every look at the same restore gives the same.
+    let [.., a, b, c] = *vm.as_uuid().as_bytes();
+    for (number, nic) in (0..).zip(&mut fields.nics) {
+        nic.mac = MacAddress::in_qemu_range([a, b, c.wrapping_add(number)]);
+        nic.address = None;
+    }
+    fields.exposed_ports.clear();
+    fields.protected = false;
+}
+
+fn isolate(fields: &mut VmSpecFields, vm: VmId, label: &str) {
+    let plain = VmSpecFields::new(fields.name.clone(), 1, 1);
+    fields.nics.clear();
+    fields.allowed_ports = None;
+    fields.affinity = plain.affinity;
+    fields.depends_on.clear();
+    fields.labels = LabelKey::new(label)
+        .ok()
+        .zip(LabelValue::new(vm.to_string()).ok())
+        .into_iter()
+        .collect();
+    (fields.ha, fields.copies, fields.restart) = (HaPolicy::Off, 1, RestartPolicy::Never);
+    (fields.start_delay_s, fields.start_paused, fields.priority) = (0, false, 0);
+    // Without a network, nobody can connect to a port. The guest's list of sockets shows whether it listens.
+    if let Some(ReadyWhen::Port(port)) = fields.ready_when {
+        let script = format!(
+            "cat /proc/net/tcp /proc/net/tcp6 | grep -Eq ':{:04X} 0+:0000 0A '",
+            port.get()
+        );
+        fields.ready_when = (fields.agent != AgentPolicy::None).then_some(ReadyWhen::Script(script));
+    }
+}
+
+fn drop_unknown_hosts(view: &ClusterView, fields: &mut VmSpecFields, notes: &mut Vec<String>) {
+    for hosts in [&mut fields.affinity.hosts, &mut fields.affinity.prefer_hosts] {
+        let gone = hosts.extract_if(.., |host| view.host_named(host.as_str()).is_none());
+        notes.extend(gone.map(|host| format!("the affinity rule for host {host} is dropped: host not found")));
+    }
+}
+
+pub fn check_name_free(view: &ClusterView, name: &VmName) -> Result<(), Rejection> {
+    if view.names.contains_key(name) {
+        let message = format!("VM {name} already exists: choose another name");
+        return Err(refusal(Code::FailedPrecondition, "VM_COLLIDES", message));
+    }
+    Ok(())
+}
+
+/// Refuses a new VM that collides with another one, or whose network is missing.
+pub fn check_free(view: &ClusterView, vm: VmId, spec: &VmSpec) -> Result<(), Rejection> {
+    let name = &spec.name;
+    check_name_free(view, name)?;
+    let is_missing = |nic: &&plasmavmc_types::Nic| matches!(&nic.network, NicNetwork::Named(name) if !view.networks.contains_key(name));
+    let mut ports = spec.exposed_ports.iter().map(|exposed| exposed.port);
+    let message = if view.vms.contains_key(&vm) {
+        format!(
+            "VM {} has the same id, {vm}, or is still being deleted",
+            view.vm_name(vm)
+        )
+    } else if let Some(port) = ports.find(|port| view.exposed_ports.contains_key(port)) {
+        format!(
+            "forwarded port {port} of VM {name} is already used by another VM: free the port, or \
+             choose another name"
+        )
+    } else if let Some(NicNetwork::Named(network)) = spec.nics.iter().find(is_missing).map(|nic| &nic.network) {
+        format!("VM {name} needs network {network}: create that network first")
+    } else {
+        return Ok(());
+    };
+    Err(refusal(Code::FailedPrecondition, "VM_COLLIDES", message))
+}
+
+/// The host for a VM that is not stored yet: the best one, or the one that is asked for.
+pub fn host_for(
+    view: &ClusterView,
+    heard: &Heard,
+    record: &VmRecord,
+    only: Option<HostId>,
+) -> Result<HostId, Rejection> {
+    let mut with_it = view.clone();
+    with_it.vms.entry(record.id()).or_default().record = Some(Stored::new(record.clone(), view.revision));
+    let (roll, loads) = (Roll::of(&with_it, heard), Loads::of(&with_it));
+    let asked = roll.ask(&loads, record.id());
+    let chosen = asked
+        .as_ref()
+        .and_then(|asked| asked.choose_where(|host| only.is_none_or(|only| only == host)));
+    chosen.map(|chosen| chosen.host).ok_or_else(|| {
+        let verdicts = asked.iter().flat_map(|asked| asked.verdicts());
+        let verdicts = verdicts.filter(|verdict| only.is_none_or(|only| only == verdict.host));
+        let each: Vec<String> = verdicts
+            .map(|it| format!("{}: {}", it.host_name, it.reasons.join(", ")))
+            .collect();
+        let message = format!("no host can run VM {}: {}", record.spec().name, each.join("; "));
+        refusal(Code::ResourceExhausted, "NO_HOST", message)
+    })
+}
+
+/// The number that a VM had, or else the first free one.
+pub fn number_for(view: &ClusterView, wanted: Option<VmNumber>) -> Option<VmNumber> {
+    let all = (FIRST_NUMBER..).map_while(|number| VmNumber::new(number).ok());
+    wanted
+        .into_iter()
+        .chain(all)
+        .find(|number| !view.numbers.contains_key(number))
+}
+
+/// The id by which the VM of a backup goes now.
+pub fn current_id(view: &ClusterView, saved: VmId) -> VmId {
+    let has_succeeded = |vm: &VmView| {
+        vm.points
+            .as_ref()
+            .is_some_and(|it| it.value.former_ids.contains(&saved))
+    };
+    let successors = view.vms.iter().filter(|(_, vm)| has_succeeded(vm));
+    let newest = successors.max_by_key(|(_, vm)| vm.record.as_ref().map(|record| record.value.created_at_ms()));
+    newest.map_or(saved, |(id, _)| *id)
+}
+
+/// A VM that a restore replaces with one that has a new id, because its host is dead or still deletes it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Predecessor {
+    pub id: VmId,
+    /// Its settings, unless it is deleted.
+    spec: Option<VmSpec>,
+    former_ids: Vec<VmId>,
+}
+
+impl Predecessor {
+    pub fn of(view: &ClusterView, id: VmId) -> Self {
+        let record = view.vms.get(&id).and_then(|vm| vm.record.as_ref());
+        let record = record.filter(|record| !record.value.is_deleted());
+        Self {
+            id,
+            spec: record.map(|record| record.value.spec().clone()),
+            former_ids: snapshots::of(view, id).former_ids,
+        }
+    }
+
+    /// Its current settings, as after any other restore. Only the disks are those of the backup, followed by newer ones,
+    /// which [`adapted`] reports as left out.
+    pub fn settings(&self, saved: &VmSpec) -> Result<VmSpec, Invalid> {
+        let Some(current) = &self.spec else {
+            return Ok(saved.clone());
+        };
+        current.edit(|fields| {
+            let is_saved = |disk: &Disk| {
+                saved
+                    .disks
+                    .iter()
+                    .any(|it| it.name == disk.name || it.location == disk.location)
+            };
+            let is_renamed = |disk: &&Disk| is_saved(disk) && saved.disks.iter().all(|it| it.name != disk.name);
+            for renamed in fields.disks.iter().filter(is_renamed) {
+                fields.boot_order.retain(|name| *name != renamed.name);
+            }
+            let newer = fields.disks.iter().filter(|disk| !is_saved(disk));
+            fields.disks = saved.disks.iter().chain(newer).cloned().collect();
+        })
+    }
+
+    /// Makes the rules of other VMs, backup plans and environments refer to the successor.
+    fn hand_over(&self, view: &ClusterView, successor: VmId, mut write: Transaction) -> Result<Transaction, Invalid> {
+        let renew = |id: &mut VmId| {
+            if *id == self.id {
+                *id = successor;
+            }
+        };
+        let records = view.vms.values().filter_map(|vm| vm.record.as_ref());
+        for record in records.filter(|record| !record.value.is_deleted()) {
+            let spec = record.value.spec().edit(|fields| {
+                fields
+                    .depends_on
+                    .iter_mut()
+                    .for_each(|dependency| renew(&mut dependency.vm));
+                fields.affinity.vms_mut().for_each(renew);
+            })?;
+            if spec != *record.value.spec() {
+                write = write.expect(Key::VmRecord(record.value.id()), record.revision);
+                write = write.put(record.value.with_spec(spec)?);
+            }
+        }
+        for (name, stored) in &view.backup_plans {
+            let mut plan = stored.value.clone();
+            plan.vm_ids.values_mut().for_each(renew);
+            if plan != stored.value {
+                write = write.expect(Key::BackupPlan(name.clone()), stored.revision);
+                write = write.put(Entry::BackupPlan(name.clone(), plan));
+            }
+        }
+        for (name, stored) in &view.environments {
+            let environment = stored.value.with_vm_ids(renew);
+            if environment != stored.value {
+                write = write
+                    .expect(Key::Environment(name.clone()), stored.revision)
+                    .put(environment);
+            }
+        }
+        Ok(write)
+    }
+}
+
+/// Creates a VM on the host on which `job` has prepared its disks.
+pub fn create(
+    view: &ClusterView,
+    record: VmRecord,
+    (host, job): (HostId, OperationId),
+    predecessor: Option<&Predecessor>,
+) -> Result<Transaction, Invalid> {
+    let vm = record.id();
+    let placement = Placement::first_in(view.settings().recovery.generation, host).unwrap_or(Placement::first(host));
+    let claim = VmStatus::claim(placement.incarnation, false, AttemptId::from_uuid(job.as_uuid()))?;
+    let status = VmStatus::new(VmStatusFields {
+        state: ObservedState::Stopped,
+        volumes: record.spec().own_volumes(),
+        since_ms: record.created_at_ms(),
+        ..claim.into()
+    })?;
+    let mut points = RestorePoints {
+        replacing: Some(job),
+        ..RestorePoints::default()
+    };
+    let mut write = Transaction::new();
+    if let Some(old) = predecessor {
+        let forgotten = (old.former_ids.len() + 1).saturating_sub(MAX_FORMER_IDS);
+        points.former_ids = old.former_ids.iter().copied().chain([old.id]).skip(forgotten).collect();
+        write = old.hand_over(view, vm, write)?;
+    }
+    let write = write
+        .expect(Key::Session(host), view.revision_of(&Key::Session(host)))
+        .create_vm(record)
+        .create(Entry::Placement(vm, placement))
+        .create(Entry::Status(vm, status));
+    Ok(write.create(Entry::Points(vm, points)))
+}
+
+#[cfg(test)]
+mod tests;

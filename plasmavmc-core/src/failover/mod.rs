@@ -1,0 +1,6 @@
+//! High availability: which VMs are leased, when a host is fenced, and which failures the cluster tolerates.
+
+pub mod ha;
+pub mod liveness;
+pub mod protection;
+pub mod uptimes;

@@ -1,0 +1,163 @@
+//! Disks of VMs that images are made from.
+//!
+//! A disk is read only while its VM is off. The job that reads it is written only if the VM's record has not changed
+//! since [`original`] looked at it, and a start that comes later waits for the end of this job (`snapshots::image_job_of`).
+//!
+//! Must never: let a guest write to a disk while it is read.
+
+use std::collections::BTreeSet;
+
+use plasmavmc_types::{Disk, HostId, PoolName, UserName, VmId, VmSpec, Volume};
+
+use crate::code::Code;
+use crate::view::ClusterView;
+use crate::vms::lifecycle::{Rejection, refusal, refuse_deleted};
+use crate::vms::visible::is_off;
+
+/// A disk of a VM that is off.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Original {
+    pub vm: VmId,
+    /// The revision of the record that says that the VM is off.
+    pub revision: u64,
+    pub spec: VmSpec,
+    pub disk: Disk,
+    pub pool: PoolName,
+    /// The volumes that were created for the VM.
+    pub made: BTreeSet<Volume>,
+    /// The host that has the disk.
+    pub host: HostId,
+    /// The user that people log in as.
+    pub user: Option<UserName>,
+}
+
+/// The disk with this name, or without a name the first one that can be copied.
+pub fn original(view: &ClusterView, vm: VmId, wanted: &str) -> Result<Original, Rejection> {
+    let known = view.vms.get(&vm);
+    let Some((known, record)) = known.and_then(|known| Some((known, known.record.as_ref()?))) else {
+        return Err(refusal(Code::NotFound, "VM_NOT_FOUND", format!("VM {vm} not found")));
+    };
+    refuse_deleted(&record.value, &[])?;
+    let spec = record.value.spec();
+    let name = &spec.name;
+    let refuse = |reason, message| Err(refusal(Code::FailedPrecondition, reason, message).with("vm", name));
+    if !is_off(known) {
+        let message = format!("VM {name} is not stopped: stop it before copying its disks");
+        return refuse("VM_RUNNING", message);
+    }
+    if let Some(why) = crate::snapshots::holds_back(view, vm) {
+        return refuse("DISKS_BUSY", format!("VM {name} is busy: {why}"));
+    }
+    let own = spec.disks.iter().filter_map(|disk| Some((disk, disk.own_volume()?)));
+    let own: Vec<(&Disk, Volume)> = own.collect();
+    let mut meant = own
+        .iter()
+        .filter(|(disk, _)| wanted.is_empty() || disk.name.as_str() == wanted);
+    let Some((disk, volume)) = meant.next() else {
+        let names: Vec<&str> = own.iter().map(|(disk, _)| disk.name.as_str()).collect();
+        let message = match names.as_slice() {
+            [] => format!("VM {name} has no pool volume of its own; other disks cannot be copied"),
+            names => format!(
+                "VM {name} has no disk {wanted} with its own pool volume; available: {}",
+                names.join(", ")
+            ),
+        };
+        return refuse("NO_SUCH_DISK", message);
+    };
+    let made = known.status.as_ref().map(|status| status.value.volumes.clone());
+    let made = made.unwrap_or_default();
+    let placement = known.placement.as_ref().filter(|_| made.contains(volume));
+    let Some(placement) = placement else {
+        let disk = &disk.name;
+        let message = format!("disk {disk} of VM {name} has not been created yet: start the VM once");
+        return refuse("DISK_NOT_MADE", message);
+    };
+    let image = disk.image.as_ref().and_then(|image| view.images.get(image));
+    let user = spec.cloud_init.as_ref().map(|cloud_init| cloud_init.user.clone());
+    Ok(Original {
+        vm,
+        revision: record.revision,
+        spec: spec.clone(),
+        disk: Disk::clone(disk),
+        pool: volume.pool.clone(),
+        made,
+        host: placement.value.host,
+        user: user.or_else(|| image?.value.user.clone()),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use plasmavmc_types::{DiskLocation, ImageName, ObservedState, OperationState, PoolName, ShortName, Task};
+
+    use super::*;
+    use crate::samples::{Cluster, host_id, vm_id};
+
+    fn disk(name: &str) -> Disk {
+        let location = DiskLocation::Volume {
+            pool: PoolName::new("default").unwrap(),
+            volume: ShortName::new(name).unwrap(),
+        };
+        Disk::new(ShortName::new(name).unwrap(), location, 8)
+    }
+
+    /// A VM whose first disk is only read, and whose last one was not created yet.
+    fn running() -> Cluster {
+        let cluster = Cluster::of_hosts(2).with_vm_of(1, |fields| {
+            let tools = Disk {
+                read_only: true,
+                ..disk("tools")
+            };
+            fields.disks = vec![tools, disk("root"), disk("data"), disk("new")];
+        });
+        cluster.placed(1, 2).says(1, ObservedState::Running)
+    }
+
+    fn stopped() -> Cluster {
+        running().off(1).says_of(1, |fields| {
+            fields.state = ObservedState::Stopped;
+            fields.volumes = ["root", "data"].map(|name| disk(name).own_volume().unwrap()).into();
+        })
+    }
+
+    #[test]
+    fn a_disk_is_copied_only_if_it_exists_and_nobody_writes_to_it() {
+        let check = |cluster: &Cluster, wanted: &str, expected: Result<&str, &str>| {
+            let found = original(&cluster.view, vm_id(1), wanted);
+            let found = found.as_ref().map(|found| (found.disk.name.as_str(), found.host));
+            let found = found.map_err(|rejection| rejection.reason);
+            assert_eq!(found, expected.map(|name| (name, host_id(2))), "{wanted:?}");
+        };
+        check(&stopped(), "", Ok("root"));
+        check(&stopped(), "data", Ok("data"));
+        check(&stopped(), "tools", Err("NO_SUCH_DISK"));
+        check(&stopped(), "new", Err("DISK_NOT_MADE"));
+        check(&Cluster::of_hosts(2).with_vm(1).off(1), "", Err("NO_SUCH_DISK"));
+        check(&running(), "", Err("VM_RUNNING"));
+        // It is wanted off, and its guest is still powering off.
+        check(&running().off(1), "", Err("VM_RUNNING"));
+        check(&stopped().on(1), "", Err("VM_RUNNING"));
+        check(&stopped().deleted(1), "", Err("VM_DELETED"));
+        check(&Cluster::of_hosts(2), "", Err("VM_NOT_FOUND"));
+    }
+
+    #[test]
+    fn only_the_vm_whose_disk_is_read_waits_and_only_until_the_end() {
+        let reading = |state: OperationState| {
+            stopped().with_vm(2).with_job(1, 2, |job| {
+                job.state = state;
+                job.task = Task::CreateImage {
+                    image: ImageName::new("golden").unwrap(),
+                    source: "disk root of VM vm1".to_owned(),
+                    pool: PoolName::new("default").unwrap(),
+                    vm: vm_id(1),
+                };
+            })
+        };
+        let waits =
+            |cluster: &Cluster| [1, 2].map(|vm| crate::snapshots::image_job_of(&cluster.view, vm_id(vm)).is_some());
+        assert_eq!(waits(&reading(OperationState::Running)), [true, false]);
+        assert_eq!(waits(&reading(OperationState::Done)), [false, false]);
+        assert_eq!(waits(&stopped().with_vm(2).with_job(1, 2, |_| ())), [false, false]);
+    }
+}

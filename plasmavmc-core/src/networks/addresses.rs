@@ -1,0 +1,264 @@
+//! Which addresses a VM has in private networks.
+//!
+//! The cluster chooses an address once. It is stored in the VM's specification and reserved under a key of its own, so
+//! the VM keeps it wherever it runs, and no other VM gets it.
+
+use std::collections::BTreeSet;
+
+use plasmavmc_types::{
+    Checks, Invalid, MacAddress, NetworkAddress, Nic, NicNetwork, Private, ShortName, VmId, VmRecord, VmSpec,
+};
+
+use crate::code::Code;
+use crate::view::{ClusterView, VmView};
+use crate::vms::lifecycle;
+use crate::vms::lifecycle::Rejection;
+use crate::vms::visible::is_off;
+
+/// The specification, with an address for each card in a private network. `vm` is the VM that it is for, if that
+/// exists. `skipped` is how many free addresses are left to other VMs that are created at the same time, if there are
+/// enough.
+pub fn with_addresses(view: &ClusterView, spec: &VmSpec, vm: Option<VmId>, skipped: usize) -> Result<VmSpec, Invalid> {
+    let mut checks = Checks::of("VM spec");
+    let owner = |address: &NetworkAddress| {
+        let owner = view.addresses.get(address).map(|owner| owner.value);
+        owner.filter(|owner| Some(*owner) != vm)
+    };
+    let mut taken: BTreeSet<NetworkAddress> = spec.nics.iter().filter_map(Nic::reserved).collect();
+    refuse_taken_macs(view, spec, vm, &mut checks);
+    let mut nics = spec.nics.clone();
+    for (index, nic) in nics.iter_mut().enumerate() {
+        let field = format!("nics[{index}].address");
+        let NicNetwork::Named(network) = &nic.network else {
+            continue;
+        };
+        // That a network does not exist is told by its own name.
+        let Some(known) = view.networks.get(network) else {
+            continue;
+        };
+        let Some(private) = known.value.private() else {
+            checks.require(nic.address.is_none(), field, || {
+                format!(
+                    "is set, but network {network} is not private: its VMs get their addresses from outside the cluster"
+                )
+            });
+            continue;
+        };
+        match nic.reserved() {
+            Some(address) => {
+                let is_repeated = spec.nics[..index]
+                    .iter()
+                    .any(|other| other.reserved().as_ref() == Some(&address));
+                let refusal = match is_repeated {
+                    true => Some(format!(
+                        "is {}, which is already used by another network card of the VM",
+                        address.address
+                    )),
+                    false => refusal(view, private, &address, owner(&address)),
+                };
+                checks.require(refusal.is_none(), field, || refusal.unwrap_or_default());
+            }
+            None => {
+                let address = |address| NetworkAddress {
+                    network: network.clone(),
+                    address,
+                };
+                let is_free =
+                    |address: &NetworkAddress| !taken.contains(address) && !view.addresses.contains_key(address);
+                match private.guests().map(address).filter(is_free).take(skipped + 1).last() {
+                    Some(free) => {
+                        nic.address = Some(free.address);
+                        taken.insert(free);
+                    }
+                    None => checks.refuse(
+                        field,
+                        format!("cannot be assigned: no free address in {}", private.subnet),
+                    ),
+                }
+            }
+        }
+    }
+    checks.finish(())?;
+    spec.edit(|fields| fields.nics = nics)
+}
+
+/// The VMs with a card that has this MAC address.
+pub fn holders_of(view: &ClusterView, mac: MacAddress) -> impl Iterator<Item = VmId> {
+    let has_it = move |record: &&VmRecord| !record.is_deleted() && record.spec().nics.iter().any(|nic| nic.mac == mac);
+    view.vm_records().filter(has_it).map(VmRecord::id)
+}
+
+/// A second card with the address of another VM would get its packets. A VM keeps what it has.
+fn refuse_taken_macs(view: &ClusterView, spec: &VmSpec, vm: Option<VmId>, checks: &mut Checks) {
+    for (index, nic) in spec.nics.iter().enumerate() {
+        let holders: Vec<VmId> = holders_of(view, nic.mac).collect();
+        if let Some(holder) = holders.first().filter(|_| vm.is_none_or(|vm| !holders.contains(&vm))) {
+            let problem = format!(
+                "is {}, which is already used by VM {}: omit it to generate a new one",
+                nic.mac,
+                view.vm_name(*holder)
+            );
+            checks.refuse(format!("nics[{index}].mac"), problem);
+        }
+    }
+}
+
+/// The cards that stay and would lose the address that is reserved for them, with this address.
+pub fn moved_cards<'a>(spec: &'a VmSpec, wanted: &'a VmSpec) -> impl Iterator<Item = (&'a ShortName, NetworkAddress)> {
+    spec.nics.iter().filter_map(move |nic| {
+        let address = nic.reserved()?;
+        let next = wanted.nics.iter().find(|next| next.name == nic.name)?;
+        (next.reserved().as_ref() != Some(&address)).then_some((&nic.name, address))
+    })
+}
+
+/// Refuses to change the address of a card unless the VM is off: its guest uses the old one until the next start, and
+/// another VM could get it. A card that is removed leaves the guest at once, so its address is free.
+pub fn refuse_change(vm: &VmView, wanted: &VmSpec) -> Result<(), Rejection> {
+    let Some(record) = vm.record.as_ref().filter(|_| !is_off(vm)) else {
+        return Ok(());
+    };
+    let spec = record.value.spec();
+    let Some((card, NetworkAddress { address, .. })) = moved_cards(spec, wanted).next() else {
+        return Ok(());
+    };
+    let name = &spec.name;
+    let message = format!(
+        "VM {name} is not stopped, and uses address {address} on network card {card} until its \
+         next start: stop the VM first"
+    );
+    Err(lifecycle::refusal(Code::FailedPrecondition, "VM_RUNNING", message))
+}
+
+fn refusal(view: &ClusterView, private: &Private, address: &NetworkAddress, owner: Option<VmId>) -> Option<String> {
+    let taken = |owner| {
+        format!(
+            "is {}, which is already used by VM {}",
+            address.address,
+            view.vm_name(owner)
+        )
+    };
+    private.refusal(address.address).or_else(|| owner.map(taken))
+}
+
+#[cfg(test)]
+mod tests {
+    use plasmavmc_types::{MacAddress, ObservedState, VmName, VmSpecFields};
+
+    use super::*;
+    use crate::samples::{Cluster, vm_id};
+    use crate::stored::Entry;
+
+    fn name(text: &str) -> ShortName {
+        ShortName::new(text).unwrap()
+    }
+
+    fn cluster() -> Cluster {
+        let cluster = Cluster::of_hosts(1).with_vm(1).with_network("lan", "br0");
+        let mut cluster = cluster.with_private_network("private", "10.90.1.0/28");
+        let taken = "private/10.90.1.10".parse().unwrap();
+        cluster.view.put(Entry::Address(taken, vm_id(1)), 1);
+        cluster
+    }
+
+    fn spec(cards: &[(&str, Option<&str>)]) -> VmSpec {
+        let nic = |(index, (network, address)): (u8, &(&str, Option<&str>))| Nic {
+            address: address.map(|address| address.parse().unwrap()),
+            ..Nic::new(
+                name(&format!("net{index}")),
+                MacAddress::new([2, 0, 0, 0, 0, index]).unwrap(),
+                NicNetwork::Named(name(network)),
+            )
+        };
+        let mut fields = VmSpecFields::new(VmName::new("web").unwrap(), 1, 64);
+        fields.nics = (0..).zip(cards).map(nic).collect();
+        VmSpec::new(fields).unwrap()
+    }
+
+    #[test]
+    fn each_card_gets_the_next_free_address_and_keeps_the_one_it_has() {
+        let view = cluster().view;
+        let cards = [
+            ("private", None),
+            ("lan", None),
+            ("private", Some("10.90.1.11")),
+            ("private", None),
+        ];
+        let addressed = with_addresses(&view, &spec(&cards), None, 0).unwrap();
+        let found: Vec<Option<String>> = addressed
+            .nics
+            .iter()
+            .map(|nic| nic.address.map(|address| address.to_string()))
+            .collect();
+        let expected = [Some("10.90.1.12"), None, Some("10.90.1.11"), Some("10.90.1.13")];
+        assert_eq!(found, expected.map(|address| address.map(str::to_owned)));
+        assert_eq!(with_addresses(&view, &addressed, None, 0).unwrap(), addressed);
+    }
+
+    #[test]
+    fn free_addresses_are_left_to_others_as_long_as_there_are_enough() {
+        let view = cluster().view;
+        for (skipped, expected) in [(0, "10.90.1.11"), (2, "10.90.1.13"), (99, "10.90.1.14")] {
+            let addressed = with_addresses(&view, &spec(&[("private", None)]), None, skipped).unwrap();
+            assert_eq!(addressed.nics[0].address, Some(expected.parse().unwrap()), "{skipped}");
+        }
+    }
+
+    #[test]
+    fn an_address_that_is_taken_outside_or_of_another_kind_is_refused() {
+        let view = cluster().view;
+        let table = [
+            (vec![("private", Some("10.90.1.10"))], "which is already used by VM vm1"),
+            (vec![("private", Some("10.90.2.10"))], "from 10.90.1.2 to 10.90.1.14"),
+            (
+                vec![("private", Some("10.90.1.11")); 2],
+                "already used by another network card",
+            ),
+            (vec![("lan", Some("10.90.1.11"))], "network lan is not private"),
+            (vec![("private", None); 5], "no free address in 10.90.1.0/28"),
+        ];
+        for (cards, why) in table {
+            let error = with_addresses(&view, &spec(&cards), None, 0).unwrap_err().to_string();
+            assert!(error.contains(why), "{error}");
+        }
+        let own = spec(&[("private", Some("10.90.1.10"))]);
+        assert!(with_addresses(&view, &own, Some(vm_id(1)), 0).is_ok());
+    }
+
+    #[test]
+    fn a_card_changes_its_address_only_while_the_vm_is_off() {
+        let had = spec(&[("private", Some("10.90.1.10")), ("lan", None)]);
+        let cluster = Cluster::of_hosts(1).with_vm_of(1, |fields| fields.nics = had.nics.clone());
+        let running = cluster.placed(1, 1).says(1, ObservedState::Running);
+        let stopping = running.clone().off(1);
+        let stopped = stopping.clone().says(1, ObservedState::Stopped);
+        let others = [
+            (vec![("private", Some("10.90.1.11")), ("lan", None)], true),
+            (vec![("lan", None), ("lan", None)], true),
+            (
+                vec![("private", Some("10.90.1.10")), ("private", Some("10.90.1.11"))],
+                false,
+            ),
+            (vec![], false),
+        ];
+        for (cards, is_change) in others {
+            for (cluster, is_off) in [(&running, false), (&stopping, false), (&stopped, true)] {
+                let refused = refuse_change(&cluster.view.vms[&vm_id(1)], &spec(&cards));
+                assert_eq!(refused.is_err(), is_change && !is_off, "{cards:?}: {refused:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_mac_address_belongs_to_one_vm() {
+        let wanted = spec(&[("lan", None)]);
+        let view = cluster()
+            .with_vm_of(2, |fields| fields.nics.clone_from(&wanted.nics))
+            .view;
+        assert!(with_addresses(&view, &wanted, Some(vm_id(2)), 0).is_ok());
+        for other in [None, Some(vm_id(1))] {
+            let refused = with_addresses(&view, &wanted, other, 0).unwrap_err().to_string();
+            assert!(refused.contains("which is already used by VM vm2"), "{refused}");
+        }
+    }
+}

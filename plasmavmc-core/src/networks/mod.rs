@@ -1,0 +1,4 @@
+//! Networks, addresses and port forwarding.
+
+pub mod addresses;
+pub mod exposed;

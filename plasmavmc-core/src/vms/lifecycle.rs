@@ -1,0 +1,343 @@
+//! Which operations a VM accepts in which state. The same table is used when a call arrives and again when it is
+//! carried out.
+//!
+//! ```text
+//!            pending  starting  running   paused    stopping  stopped   failed   unknown, frozen
+//!  start     joins    joins     is so     refused   refused   goes      goes     waits
+//!  stop      is so    goes      goes      refused   goes      is so     is so    waits
+//!   force    is so    goes      goes      goes      goes      is so     is so    waits
+//!  reboot    refused  refused   goes      refused   refused   refused   refused  waits
+//!  restart   refused  refused   goes      refused   refused   refused   refused  waits
+//!   force    refused  goes      goes      goes      refused   refused   refused  waits
+//!  reset     refused  refused   goes      goes      refused   refused   refused  waits
+//!  pause     refused  refused   goes      is so     refused   refused   refused  waits
+//!  resume    refused  refused   is so     goes      refused   refused   refused  waits
+//!  migrate   refused  refused   goes      refused   refused   refused   refused  refused
+//!  delete    goes     refused   refused   refused   refused   goes      goes     refused
+//!   force    goes      goes     goes      goes      goes      goes      goes     waits
+//! ```
+//! A graceful stop of a running VM may need its guest agent. The host checks that when it begins the stop.
+//!
+//! Must never: let one VM have an unlimited number of open operations; let two orders for one VM interfere with each
+//! other. Only a forced stop or delete may overtake what is in progress.
+
+use plasmavmc_types::{
+    Operation, OperationError, OperationId, OperationKind, OperationState, PowerWanted, Task, VmId, VmName, VmRecord,
+    VmSpec, VmState,
+};
+
+use crate::code::Code;
+use crate::stored::Key;
+use crate::transaction::Transaction;
+use crate::view::{Stored, VmView, revision_of};
+use crate::vms::conditions::waits_for_room;
+use crate::vms::visible::VisibleVm;
+
+/// The most open operations that one VM may have. This limits clients that are stuck in a retry loop.
+const MOST_OPEN: usize = 100;
+
+/// The consequences of an accepted call, all written in one transaction.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Admission {
+    /// The new record, if the desired state changes.
+    pub record: Option<VmRecord>,
+    /// Done, if the VM is in the requested state already; running for a migration; otherwise pending.
+    pub state: OperationState,
+    /// The current step of the operation, for people.
+    pub step: String,
+    /// The revisions that this decision is based on. If one of them has changed, decide again.
+    pub expects: Vec<(Key, u64)>,
+}
+
+impl Admission {
+    /// The operation that a client can follow.
+    pub fn operation(&self, id: OperationId, kind: OperationKind, vm: VmId, name: VmName, now_ms: u64) -> Operation {
+        Operation {
+            state: self.state.clone(),
+            step: self.step.clone(),
+            ..Operation::new(id, Task::Lifecycle { vm, name, kind }, now_ms, patience_ms(kind))
+        }
+    }
+
+    /// Combines this with its operation in one transaction.
+    pub fn into_change(self, operation: Operation) -> Transaction {
+        let mut change = Transaction::new().create(operation);
+        change.expects.extend(self.expects);
+        match self.record {
+            Some(record) => change.put(record),
+            None => change,
+        }
+    }
+}
+
+/// A call that is refused.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct Rejection {
+    pub code: Code,
+    /// For programs: `VM_PAUSED`.
+    pub reason: &'static str,
+    /// For people, including what to do.
+    pub message: String,
+    /// The operation that is in progress instead.
+    pub operation: Option<OperationId>,
+    /// The names from which a client words its remedy: `vm`, `host`.
+    pub details: Vec<(&'static str, String)>,
+}
+
+impl Rejection {
+    #[must_use]
+    pub fn with(mut self, key: &'static str, value: impl ToString) -> Self {
+        self.details.push((key, value.to_string()));
+        self
+    }
+}
+
+impl From<Rejection> for OperationError {
+    fn from(rejection: Rejection) -> Self {
+        rejection.code.error(rejection.reason, rejection.message)
+    }
+}
+
+/// An entry of the table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Verdict {
+    Goes,
+    /// The call joins what is in progress already.
+    Joins,
+    IsSo(&'static str),
+    /// The operation waits until the VM's host sends heartbeats again.
+    Waits,
+    Refused(&'static str, &'static str),
+}
+
+/// Whether the VM accepts this operation now. `open` are its operations that have not ended.
+pub fn admit(
+    kind: OperationKind,
+    vm: &VmView,
+    open: &[&Stored<Operation>],
+    shown: &VisibleVm,
+) -> Result<Admission, Rejection> {
+    admit_with(kind, false, vm, open, shown)
+}
+
+/// Whether the VM may be deleted now; with `force`, also if it runs.
+pub fn admit_delete(
+    force: bool,
+    vm: &VmView,
+    open: &[&Stored<Operation>],
+    shown: &VisibleVm,
+) -> Result<Admission, Rejection> {
+    admit_with(OperationKind::Delete, force, vm, open, shown)
+}
+
+fn admit_with(
+    kind: OperationKind,
+    force_delete: bool,
+    vm: &VmView,
+    open: &[&Stored<Operation>],
+    shown: &VisibleVm,
+) -> Result<Admission, Rejection> {
+    let Some(record) = &vm.record else {
+        return Err(refusal(Code::NotFound, "VM_NOT_FOUND", "VM not found".to_owned()));
+    };
+    let name = &record.value.spec().name;
+    refuse_deleted(&record.value, open)?;
+    if kind == OperationKind::Delete {
+        refuse_protected(record.value.spec())?;
+    }
+    refuse_conflict(kind, force_delete, name.as_str(), open)?;
+    let waits_for_room = vm
+        .current_status()
+        .and_then(|status| waits_for_room(&status.value))
+        .is_some();
+    let verdict = match kind {
+        OperationKind::Delete if !force_delete => delete_verdict(shown.state),
+        // The host must record this pause, or the VM would resume by itself.
+        OperationKind::Pause if waits_for_room && shown.state == VmState::Paused => Verdict::Goes,
+        kind => verdict(kind, shown.state),
+    };
+    let (state, step) = match verdict {
+        Verdict::Refused(reason, what_to_do) => {
+            let message = format!("VM {name} is {}: {what_to_do}", shown.state);
+            return Err(refusal(Code::FailedPrecondition, reason, message).with("vm", name));
+        }
+        Verdict::IsSo(step) => (OperationState::Done, step.to_owned()),
+        // Its hosts follow the record of the migration. None of them takes the operation first.
+        Verdict::Goes if kind == OperationKind::Migrate => (OperationState::Running, String::new()),
+        Verdict::Goes => (OperationState::Pending, String::new()),
+        Verdict::Joins => (OperationState::Pending, shown.reason.clone()),
+        Verdict::Waits => (OperationState::Pending, format!("waiting: {}", shown.reason)),
+    };
+    Ok(Admission {
+        record: next_record(kind, &record.value, verdict)?,
+        state,
+        step,
+        expects: foundations(record.value.id(), vm),
+    })
+}
+
+/// The table's entry for an operation on a VM in this state.
+pub fn verdict(kind: OperationKind, state: VmState) -> Verdict {
+    use OperationKind as Kind;
+    use VmState as State;
+    const NOT_RUNNING: Verdict = Verdict::Refused("VM_NOT_RUNNING", "start it first");
+    const NOT_YET: Verdict = Verdict::Refused("VM_NOT_RUNNING", "wait until it is running");
+    const PAUSED: Verdict = Verdict::Refused("VM_PAUSED", "the guest cannot respond; resume it first, or use force");
+    match (kind, state) {
+        (Kind::Delete | Kind::Create, State::Unknown | State::Frozen) => Verdict::Waits,
+        (Kind::Delete | Kind::Create, _) => Verdict::Goes,
+        (Kind::Migrate, State::Unknown | State::Frozen) => {
+            Verdict::Refused("VM_UNKNOWN", "wait until its host is online")
+        }
+        (Kind::Migrate, State::Paused) => Verdict::Refused("VM_PAUSED", "resume it first"),
+        (_, State::Unknown | State::Frozen) => Verdict::Waits,
+        (Kind::Stop { force: true }, State::Migrating) => Verdict::Goes,
+        (_, State::Migrating) => Verdict::Refused("VM_MIGRATING", "wait for the migration to finish"),
+
+        (Kind::Start, State::Pending | State::Starting) => Verdict::Joins,
+        (Kind::Start, State::Running) => Verdict::IsSo("already running"),
+        (Kind::Start, State::Paused) => Verdict::Refused("VM_PAUSED", "resume it"),
+        (Kind::Start, State::Stopping) => Verdict::Refused("VM_STOPPING", "wait until it is stopped"),
+        (Kind::Start, State::Stopped | State::Failed) => Verdict::Goes,
+
+        (Kind::Stop { .. }, State::Pending) => Verdict::IsSo("not running; the VM stays stopped"),
+        (Kind::Stop { .. }, State::Stopped | State::Failed) => Verdict::IsSo("already stopped"),
+        (Kind::Stop { force: false }, State::Paused) => PAUSED,
+        (Kind::Stop { .. }, _) => Verdict::Goes,
+
+        (_, State::Pending | State::Stopped | State::Failed) => NOT_RUNNING,
+        (_, State::Stopping) => Verdict::Refused("VM_STOPPING", "wait until it is stopped, then start it"),
+        (Kind::Restart { force: true }, _) => Verdict::Goes,
+        (_, State::Starting) => NOT_YET,
+        (Kind::Reboot | Kind::Restart { .. }, State::Paused) => PAUSED,
+        (Kind::Pause, State::Paused) => Verdict::IsSo("already paused"),
+        (Kind::Resume, State::Running) => Verdict::IsSo("already running"),
+        (_, State::Running | State::Paused) => Verdict::Goes,
+    }
+}
+
+fn delete_verdict(state: VmState) -> Verdict {
+    match state {
+        VmState::Pending | VmState::Stopped | VmState::Failed => Verdict::Goes,
+        VmState::Unknown => Verdict::Refused(
+            "VM_UNKNOWN",
+            "it might still be running; wait until its host is online, or force-delete it, which \
+             waits for the host to kill it",
+        ),
+        _ => Verdict::Refused("VM_RUNNING", "stop it first, or force-delete it"),
+    }
+}
+
+pub(crate) fn refuse_deleted(record: &VmRecord, open: &[&Stored<Operation>]) -> Result<(), Rejection> {
+    if !record.is_deleted() {
+        return Ok(());
+    }
+    let deleting = open
+        .iter()
+        .find(|operation| operation.value.action() == Some(OperationKind::Delete));
+    let message = format!("VM {} is being deleted, which cannot be undone", record.spec().name);
+    Err(Rejection {
+        operation: deleting.map(|operation| operation.value.id),
+        ..refusal(Code::FailedPrecondition, "VM_DELETED", message)
+    })
+}
+
+/// Refuses to delete a VM that its owner has protected.
+pub fn refuse_protected(spec: &VmSpec) -> Result<(), Rejection> {
+    if !spec.protected {
+        return Ok(());
+    }
+    let name = &spec.name;
+    let message = format!("VM {name} has deletion protection: disable it first");
+    Err(refusal(Code::FailedPrecondition, "VM_PROTECTED", message).with("vm", name))
+}
+
+fn refuse_conflict(
+    kind: OperationKind,
+    force_delete: bool,
+    name: &str,
+    open: &[&Stored<Operation>],
+) -> Result<(), Rejection> {
+    let pulls_plug = kind == OperationKind::Stop { force: true } || (kind == OperationKind::Delete && force_delete);
+    if open.len() >= MOST_OPEN && !pulls_plug && kind != OperationKind::Delete {
+        let message = format!(
+            "VM {name} has {} operations in progress (limit: {MOST_OPEN}): wait for them to finish",
+            open.len()
+        );
+        return Err(refusal(Code::ResourceExhausted, "TOO_MANY_OPERATIONS", message));
+    }
+    let stands_in_the_way = |under_way: OperationKind| {
+        let is_overtaken = pulls_plug && under_way != kind;
+        (under_way.is_order() || under_way == OperationKind::Migrate) && !is_overtaken
+    };
+    let Some(other) = open
+        .iter()
+        .map(|operation| &operation.value)
+        .find(|other| other.is(stands_in_the_way))
+    else {
+        return Ok(());
+    };
+    let (word, id) = (other.task.word(), other.id);
+    let message = format!(
+        "VM {name} has a {word} in progress (operation {id}): wait for it to finish, cancel it, \
+         or force-stop the VM"
+    );
+    Err(Rejection {
+        operation: Some(id),
+        ..refusal(Code::Aborted, "OPERATION_IN_PROGRESS", message)
+    })
+}
+
+pub fn refusal(code: Code, reason: &'static str, message: String) -> Rejection {
+    Rejection {
+        code,
+        reason,
+        message,
+        operation: None,
+        details: Vec::new(),
+    }
+}
+
+/// The new record, if the desired state changes now. For a running VM the host sets the power to off, once the guest
+/// agent has answered.
+fn next_record(kind: OperationKind, record: &VmRecord, verdict: Verdict) -> Result<Option<VmRecord>, Rejection> {
+    let next = match kind {
+        OperationKind::Delete => record.delete(),
+        // Also if it is wanted on already: a failed VM is tried again only with a new generation.
+        OperationKind::Start if verdict == Verdict::Goes || record.power() == PowerWanted::Off => {
+            record.with_power(PowerWanted::On)
+        }
+        OperationKind::Stop { .. } if matches!(verdict, Verdict::IsSo(_)) && record.power() == PowerWanted::On => {
+            record.with_power(PowerWanted::Off)
+        }
+        _ => return Ok(None),
+    };
+    next.map(Some)
+        .map_err(|invalid| refusal(Code::Internal, "VM_RECORD", invalid.to_string()))
+}
+
+fn foundations(id: VmId, vm: &VmView) -> Vec<(Key, u64)> {
+    vec![
+        (Key::VmRecord(id), revision_of(vm.record.as_ref())),
+        (Key::Placement(id), revision_of(vm.placement.as_ref())),
+        (Key::Status(id), revision_of(vm.status.as_ref())),
+    ]
+}
+
+/// The timeout of each kind of operation, unless the caller sets another one.
+pub const fn patience_ms(kind: OperationKind) -> u64 {
+    match kind {
+        OperationKind::Create | OperationKind::Start | OperationKind::Delete => 300_000,
+        OperationKind::Stop { force: false } | OperationKind::Reboot => 120_000,
+        OperationKind::Restart { .. } => 300_000,
+        // Enough for 2 TB of disks at 1 Gbit/s. One that makes no progress ends by itself.
+        OperationKind::Migrate => 6 * 3_600_000,
+        OperationKind::Stop { force: true } | OperationKind::Reset | OperationKind::Pause | OperationKind::Resume => {
+            60_000
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,127 @@
+//! Keeps replicas of the disks of VMs that run on other hosts.
+//!
+//! ```text
+//!   create -> [compare] -> open <--NBD-- the VM's QEMU on its host
+//!                            |
+//!                            +--> close -> the disk of a VM that starts here, or put aside
+//! ```
+//! `qemu-storage-daemon`, one for each file, writes what QEMU sends. It outlives this server, so that an upgrade does not
+//! disturb the VM. QEMU's locks do not keep two of them from writing the same file, so each file's older ones are ended
+//! before anything else happens to it.
+//!
+//! Must never: open a file whose older programs still exist, let anybody but the VM's host write it, or overwrite a file
+//! that was put aside.
+
+mod compare;
+mod open;
+mod stall;
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use plasmavmc_kvm::argv::Placed;
+use plasmavmc_kvm::images::{ImageError, QemuImg, layers};
+use plasmavmc_kvm::refused::Refused;
+use plasmavmc_types::Disk;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use tokio::task::spawn_blocking;
+
+pub use compare::{Digests, digests};
+pub use open::{Opened, Opening, Served, StorageDaemon, close, monitor, opened};
+pub use stall::StallWatch;
+
+/// How many files may be put aside for one disk.
+const MAX_ASIDE: u32 = 1000;
+
+#[derive(Debug, thiserror::Error)]
+pub enum ReplicaError {
+    #[error(transparent)]
+    Refused(#[from] Refused),
+    #[error(transparent)]
+    Image(#[from] ImageError),
+    #[error("cannot {what} {}", path.display())]
+    Io {
+        what: &'static str,
+        path: PathBuf,
+        source: io::Error,
+    },
+    #[error("the storage daemon for {} failed to start: {complaint}", path.display())]
+    NotStarted { path: PathBuf, complaint: String },
+    #[error("process {pid} still has {} open, {} s after it was killed: the storage might be \
+         unresponsive", path.display(), waited.as_secs())]
+    NotDying { path: PathBuf, pid: i32, waited: Duration },
+}
+
+impl ReplicaError {
+    pub(crate) fn io(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+        let path = path.to_owned();
+        move |source| Self::Io { what, path, source }
+    }
+}
+
+/// Creates the file of a replica, empty. If the disk is a clone, its images have to be on this host.
+pub async fn create(images: &QemuImg, disk: &Disk, placed: &Placed) -> Result<(), ImageError> {
+    let field = format!("disks[{}]", disk.name);
+    let (path, _) = placed.resolve(&field, &disk.location)?;
+    match disk.backing.first() {
+        None => images.create(&field, path, disk.format, disk.size_mb).await,
+        Some(below) => {
+            let (base, _) = placed.resolve(&field, &below.location)?;
+            let base = (base, below.format);
+            images.clone_linked(&field, path, base, Some(disk.size_mb)).await
+        }
+    }
+}
+
+/// Ends the programs of a replica, and makes it as large as the disk has become.
+pub async fn grow(images: &QemuImg, disk: &Disk, placed: &Placed) -> Result<(), ReplicaError> {
+    let field = format!("disks[{}]", disk.name);
+    let (path, _) = placed.resolve(&field, &disk.location)?;
+    close(path).await?;
+    images.resize(&field, path, disk.format, disk.size_mb).await?;
+    Ok(())
+}
+
+/// Gives a file another name beside its own, so that nothing overwrites it. Returns the new name.
+pub async fn put_aside(path: &Path) -> Result<PathBuf, ReplicaError> {
+    close(path).await?;
+    let file = path.to_owned();
+    let moved = spawn_blocking(move || rename_aside(&file));
+    let moved = moved.await.unwrap_or_else(|stopped| Err(stopped.into()));
+    moved.map_err(ReplicaError::io("move aside", path))
+}
+
+fn rename_aside(path: &Path) -> io::Result<PathBuf> {
+    for number in 1..=MAX_ASIDE {
+        let mut name = path.as_os_str().to_owned();
+        name.push(format!(".aside-{number}"));
+        let aside = PathBuf::from(name);
+        if !aside.try_exists()? {
+            let rename = || Ok(renameat_with(CWD, path, CWD, &aside, RenameFlags::NOREPLACE)?);
+            return layers::rename_volume(path, &aside, rename).map(|()| aside);
+        }
+    }
+    Err(io::Error::other(format!(
+        "{MAX_ASIDE} files have already been moved aside"
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn what_is_put_aside_is_never_overwritten() {
+        let directory = tempfile::tempdir().unwrap();
+        let disk = directory.path().join("disk");
+        for number in 1..=3 {
+            std::fs::write(&disk, number.to_string()).unwrap();
+            let aside = put_aside(&disk).await.unwrap();
+            assert!(aside.ends_with(format!("disk.aside-{number}")), "{aside:?}");
+            assert!(!disk.exists());
+        }
+        let first = directory.path().join("disk.aside-1");
+        assert_eq!(std::fs::read_to_string(first).unwrap(), "1");
+    }
+}

@@ -1,0 +1,112 @@
+//! Who must not get in: others on the network, and those whose keys were replaced or whose hosts were removed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use plasmavmc_identity::{Authority, Fingerprint, connects_to};
+use plasmavmc_proto::api::ClusterStatusRequest;
+use plasmavmc_proto::api::cluster_service_client::ClusterServiceClient;
+use plasmavmc_proto::node::AuthorityRequest;
+use plasmavmc_proto::node::node_client::NodeClient;
+use plasmavmc_types::HostId;
+use tokio::time::timeout;
+use tokio_rustls::rustls::ClientConfig;
+use uuid::Uuid;
+
+use super::{ANSWERS_WITHIN, HOSTS, World};
+use crate::lab::cluster::access::{accepts_tls12, channel, shows};
+
+const BETWEEN: Duration = Duration::from_secs(1);
+/// How many of the latest certificates are tried each time. At the end, all are.
+const LATEST: usize = 3;
+
+/// A certificate that opened the cluster once, and must not any more.
+#[derive(Debug, Clone)]
+pub struct Revoked {
+    pub how: &'static str,
+    pub authority: Authority,
+    pub host: HostId,
+    pub since_ms: u64,
+}
+
+/// Tries every way in, on every host, until the time is over.
+pub async fn knock(world: &World<'_>) -> Result<()> {
+    while !world.is_over() {
+        for host in 0..HOSTS {
+            visit(world, host).await?;
+        }
+        world.pause(BETWEEN).await;
+    }
+    Ok(())
+}
+
+async fn visit(world: &World<'_>, host: usize) -> Result<()> {
+    // The file may just be replaced.
+    let Ok(authority) = world.authority(host) else {
+        return Ok(());
+    };
+    let key = authority.fingerprint();
+    let foreign = shows(key, &Authority::generate()?, nobody())?;
+    for (how, tls) in [
+        ("a connection without encryption", None),
+        ("a connection without a login", Some(connects_to(key)?)),
+        ("a certificate of another cluster", Some(foreign)),
+    ] {
+        judge(world, host, how, served(world, host, tls).await?);
+    }
+    let mut is_old_accepted = [false; 2];
+    let ports = [world.cluster.api(host), world.cluster.member(host)];
+    for (is_accepted, address) in is_old_accepted.iter_mut().zip(&ports) {
+        // A host that is down accepts nothing.
+        let accepts = timeout(ANSWERS_WITHIN, accepts_tls12(address)).await;
+        *is_accepted = matches!(accepts, Ok(Ok(true)));
+    }
+    judge(world, host, "TLS 1.2", is_old_accepted);
+    let revoked = world.revoked_for_a_while();
+    for revoked in revoked.iter().rev().take(LATEST) {
+        // A server that has just started learns only now what has happened meanwhile.
+        if world.has_settled(host) {
+            judge(world, host, revoked.how, opened_by(world, host, key, revoked).await?);
+        }
+    }
+    Ok(())
+}
+
+fn judge(world: &World<'_>, host: usize, how: &str, opened: [bool; 2]) {
+    let accepted = opened.iter().filter(|is_open| **is_open).count();
+    world.count(|report| {
+        report.strangers += 2;
+        report.wrongly_allowed += accepted as u64;
+    });
+    if accepted > 0 {
+        let name = world.cluster.name(host);
+        world.problem(format!(
+            "{how} opens the ports of {name} for clients and hosts: {opened:?}"
+        ));
+    }
+}
+
+/// Root on a host whose id is not known.
+fn nobody() -> HostId {
+    HostId::from_uuid(Uuid::nil())
+}
+
+/// Which of the ports for clients and for hosts a certificate opens that was valid once.
+pub async fn opened_by(world: &World<'_>, host: usize, valid: Fingerprint, revoked: &Revoked) -> Result<[bool; 2]> {
+    served(world, host, Some(shows(valid, &revoked.authority, revoked.host)?)).await
+}
+
+/// The same for the valid key. This shows that the ports do not refuse everybody.
+pub async fn is_served(world: &World<'_>, host: usize, own: &Authority) -> Result<[bool; 2]> {
+    served(world, host, Some(shows(own.fingerprint(), own, nobody())?)).await
+}
+
+async fn served(world: &World<'_>, host: usize, tls: Option<Arc<ClientConfig>>) -> Result<[bool; 2]> {
+    let mut clients = ClusterServiceClient::new(channel(&world.cluster.api(host), tls.clone())?);
+    let mut members = NodeClient::new(channel(&world.cluster.member(host), tls)?);
+    let by_clients = timeout(ANSWERS_WITHIN, clients.status(ClusterStatusRequest {})).await;
+    // Without a key, this only asks. Other calls are served to removed hosts, too, so that others can catch up.
+    let by_members = timeout(ANSWERS_WITHIN, members.authority(AuthorityRequest::default())).await;
+    Ok([matches!(by_clients, Ok(Ok(_))), matches!(by_members, Ok(Ok(_)))])
+}

@@ -1,0 +1,209 @@
+//! `bench disk`: what a replica costs the writes of a VM.
+//!
+//! Two QEMUs have the same disk, and one of them a replica, with encryption, over loopback. An emulated guest would be
+//! slower than either, so `qemu-img bench` writes in its place, to the node that a guest's device would use. All files
+//! are on one disk, and no network adds its round trip.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use plasmavmc_kvm::argv::{Placed, disk_node, top_node};
+use plasmavmc_kvm::images::{QemuImg, VerifiedDisk};
+use plasmavmc_kvm::qmp::connect_for_urgent;
+use plasmavmc_kvm::replicas::{Copies, Replica, ReplicaKey, ReplicaName};
+use plasmavmc_storage::replicas;
+use plasmavmc_storage::replicas::{Opening, StorageDaemon};
+use plasmavmc_types::{Disk, DiskFormat, VmName, VmSpec, VmSpecFields};
+use serde::Serialize;
+use serde_json::json;
+use tokio::process::{Child, Command};
+
+use crate::lab::cluster::until;
+use crate::lab::machine::disk;
+
+const SIZE_MB: u64 = 512;
+const SOON: Duration = Duration::from_secs(30);
+/// What Linux counts processor time in.
+const TICKS_PER_S: f64 = 100.0;
+
+/// Name, number of writes, and the arguments of `qemu-img bench`. It has no random offsets, so it takes long steps.
+const LOADS: [(&str, u32, &str); 3] = [
+    ("sequential_1m", 512, "-s 1M -d 4"),
+    ("scattered_4k", 20_000, "-s 4k -S 7100k -d 16"),
+    ("scattered_4k_flushed", 1000, "-s 4k -S 7100k -d 1 --flush-interval 1"),
+];
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct Options {
+    /// How often each load runs on each side; the medians count
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..))]
+    pub rounds: u8,
+    /// Three rounds
+    #[arg(long)]
+    pub quick: bool,
+}
+
+/// For one write. The processor time is that of QEMU and of the program of the replica.
+#[derive(Debug, Clone, Copy, Serialize)]
+pub struct Cost {
+    pub time_us: f64,
+    pub cpu_us: f64,
+}
+
+#[derive(Debug, Serialize)]
+pub struct Compared {
+    pub solo: Cost,
+    pub replicated: Cost,
+    pub time_ratio: f64,
+}
+
+/// A QEMU without a machine, and the processes that work for it.
+struct Side {
+    directory: PathBuf,
+    _qemu: Child,
+    pids: Vec<u32>,
+}
+
+async fn new_disk(file: &Path) -> Result<Disk> {
+    let disk = disk("root", file, DiskFormat::Qcow2, SIZE_MB)?;
+    replicas::create(&QemuImg::find(None).await?, &disk, &Placed::default()).await?;
+    Ok(disk)
+}
+
+impl Side {
+    /// `replica`: the file for one.
+    async fn start(directory: PathBuf, replica: Option<&Path>) -> Result<Self> {
+        std::fs::create_dir(&directory)?;
+        let disk = new_disk(&directory.join("disk")).await?;
+        let top = json!({ "driver": "raw", "node-name": top_node(&disk.name), "file": disk_node(&disk.name) });
+        let mut command = Command::new("qemu-system-x86_64");
+        command.args("-nodefaults -display none -machine none -S -mon chardev=copies,mode=control".split(' '));
+        command.args(["-chardev", "socket,id=copies,path=copies.sock,server=on,wait=off"]);
+        for node in VerifiedDisk::check(&disk, &Placed::default())
+            .await?
+            .block_nodes()?
+            .into_iter()
+            .chain([top])
+        {
+            command.args(["-blockdev", &node.to_string()]);
+        }
+        let qemu = command
+            .current_dir(&directory)
+            .stdin(Stdio::null())
+            .kill_on_drop(true)
+            .spawn()?;
+        let mut fields = VmSpecFields::new(VmName::new("bench")?, 1, 64);
+        fields.disks = vec![disk.clone()];
+        let spec = VmSpec::new(fields)?;
+        let copies = until("QEMU", SOON, async || Copies::connect(&directory, &spec, None).await).await?;
+        let mut pids = vec![qemu.id().context("QEMU has ended")?];
+        if let Some(file) = replica {
+            pids.push(join(&copies, file).await?);
+        }
+        copies.close().await;
+        let qmp = connect_for_urgent(&directory.join("copies.sock"), SOON).await?.qmp;
+        let address = json!({ "addr": { "type": "unix", "data": { "path": "load.sock" } } });
+        qmp.execute_raw("nbd-server-start", address, SOON).await?;
+        let export =
+            json!({ "type": "nbd", "id": "a", "name": "a", "node-name": top_node(&disk.name), "writable": true });
+        qmp.execute_raw("block-export-add", export, SOON).await?;
+        Ok(Self {
+            directory,
+            _qemu: qemu,
+            pids,
+        })
+    }
+
+    fn cpu_s(&self) -> Result<f64> {
+        let mut ticks = 0.0;
+        for pid in &self.pids {
+            let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
+            let (_, fields) = stat.rsplit_once(')').context("a process without a name")?;
+            // In user mode, and in the kernel.
+            for field in fields.split_whitespace().skip(11).take(2) {
+                ticks += field.parse::<f64>()?;
+            }
+        }
+        Ok(ticks / TICKS_PER_S)
+    }
+
+    async fn write(&self, writes: u32, arguments: &str) -> Result<Cost> {
+        let mut bench = Command::new("qemu-img");
+        bench.args(["bench", "-w", "--pattern=7", "-f", "raw", "-c", &writes.to_string()]);
+        bench.args(arguments.split(' ')).arg("nbd+unix:///a?socket=load.sock");
+        let (begun, cpu_s) = (Instant::now(), self.cpu_s()?);
+        let output = bench.current_dir(&self.directory).output().await?;
+        ensure!(output.status.success(), "{output:?}");
+        let each_us = |seconds: f64| (seconds * 1e6 / f64::from(writes)).round();
+        Ok(Cost {
+            time_us: each_us(begun.elapsed().as_secs_f64()),
+            cpu_us: each_us(self.cpu_s()? - cpu_s),
+        })
+    }
+}
+
+/// Gives an empty disk an empty replica. Returns the process that writes it.
+async fn join(copies: &Copies, file: &Path) -> Result<u32> {
+    let (disk, name, key) = (
+        new_disk(file).await?,
+        ReplicaName::new("b", 1, 1),
+        ReplicaKey::generate(),
+    );
+    let keys = file.parent().context("a file in no directory")?;
+    key.write(keys, None)?;
+    let opening = Opening {
+        disk: &disk,
+        placed: &Placed::default(),
+        name: &name,
+        address: "127.0.0.1:0".parse()?,
+        keys,
+    };
+    let disks = [(disk.name.clone(), StorageDaemon::default().open(opening).await?)].into();
+    let replica = Replica { name, disks, key };
+    copies.track("b").await?;
+    copies.attach(&replica).await?;
+    copies.join(&replica.name, &[]).await?;
+    let opened = replicas::opened()?.into_iter().find(|opened| opened.path == file);
+    Ok(opened.context("no program has the replica")?.pid.try_into()?)
+}
+
+fn median(mut costs: Vec<Cost>) -> Cost {
+    costs.sort_by(|one, other| one.time_us.total_cmp(&other.time_us));
+    costs[costs.len() / 2]
+}
+
+async fn measure(directory: &Path, replica: &Path, rounds: u8) -> Result<BTreeMap<&'static str, Compared>> {
+    let solo = Side::start(directory.join("solo"), None).await?;
+    let replicated = Side::start(directory.join("replicated"), Some(replica)).await?;
+    let mut figures = BTreeMap::new();
+    for (name, writes, arguments) in LOADS {
+        let (mut alone, mut twice) = (Vec::new(), Vec::new());
+        for _ in 0..rounds {
+            alone.push(solo.write(writes, arguments).await?);
+            twice.push(replicated.write(writes, arguments).await?);
+        }
+        let (solo, replicated) = (median(alone), median(twice));
+        let compared = Compared {
+            solo,
+            replicated,
+            time_ratio: (replicated.time_us / solo.time_us * 100.0).round() / 100.0,
+        };
+        eprintln!("{name}: {compared:?}");
+        figures.insert(name, compared);
+    }
+    Ok(figures)
+}
+
+pub async fn run(options: &Options) -> Result<BTreeMap<&'static str, Compared>> {
+    let directory = tempfile::tempdir()?;
+    let file = directory.path().join("replica");
+    let measured = tokio::select! {
+        measured = measure(directory.path(), &file, if options.quick { 3 } else { options.rounds }) => measured,
+        _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
+    };
+    replicas::close(&file).await?;
+    measured
+}

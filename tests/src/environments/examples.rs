@@ -1,0 +1,183 @@
+//! `torture examples`: the files in docs/examples are applied as they are, with Debian guests that install their
+//! packages from a mirror and their containers from a registry. Then each service has to answer, and a second run has
+//! to change nothing.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use clap::ValueEnum;
+use serde::Serialize;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use super::mirror::MIRROR;
+use super::{Said, mirror, typed};
+use crate::lab::cluster::{HostedCluster, PUBLISHER, Publisher, offer, until};
+use crate::lab::machine::{debian_disk, stripped_agent};
+
+const FILES: [(&str, &str); 3] = [
+    ("one-vm.yaml", include_str!("../../../docs/examples/one-vm.yaml")),
+    (
+        "web-app-db.yaml",
+        include_str!("../../../docs/examples/web-app-db.yaml"),
+    ),
+    ("compose.yaml", include_str!("../../../docs/examples/compose.yaml")),
+];
+const IMAGE: &str = "debian-12";
+/// Guests without KVM boot and install packages, one after the other.
+const APPLIED_WITHIN: Duration = Duration::from_secs(3600);
+const ANSWERS_WITHIN: Duration = Duration::from_secs(900);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Example {
+    OneVm,
+    WebAppDb,
+    Compose,
+}
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct Options {
+    /// Run only these examples
+    #[arg(long, value_delimiter = ',', default_value = "one-vm,web-app-db,compose")]
+    pub only: Vec<Example>,
+}
+
+/// The result, as one JSON object.
+#[derive(Debug, Default, Serialize)]
+pub struct Report {
+    /// The examples that work, and how long each took, in seconds.
+    pub examples: BTreeMap<Example, f64>,
+    pub problems: Vec<String>,
+}
+
+impl Report {
+    pub fn is_success(&self) -> bool {
+        self.problems.is_empty()
+    }
+}
+
+/// Each example has a cluster of its own, because two of them expose the same port.
+pub fn run(options: &Options) -> Result<Report> {
+    let mut report = Report::default();
+    for example in &options.only {
+        let begun = Instant::now();
+        let cluster = HostedCluster::build_with_images(1, &offer(IMAGE, "debian.qcow2"))?;
+        match cluster.run(async || try_out(&cluster, *example).await) {
+            Ok(()) => drop(report.examples.insert(*example, begun.elapsed().as_secs_f64())),
+            Err(error) => {
+                eprintln!("{example:?}: {error:#}");
+                report.problems.push(format!("{example:?}: {}", error.root_cause()));
+            }
+        }
+    }
+    Ok(report)
+}
+
+async fn try_out(cluster: &HostedCluster, example: Example) -> Result<()> {
+    let directory = cluster.lab().directory();
+    let published = directory.join("publisher");
+    std::fs::create_dir(&published)?;
+    std::os::unix::fs::symlink(debian_disk()?, published.join("debian.qcow2"))?;
+    let _publisher = Publisher::start(&published, PUBLISHER).await?;
+    let _mirror = mirror::serve(&directory.join("mirror")).await?;
+    let agent = stripped_agent(directory)?.display().to_string();
+    cluster.serve(0, &["--init", "--guest-agent", &agent])?;
+    cluster.until_whole(0, 1).await?;
+    for (name, text) in FILES {
+        std::fs::write(directory.join(name), text)?;
+    }
+    let user = User { cluster, directory };
+    match example {
+        Example::OneVm => user.one_vm().await,
+        Example::WebAppDb => user.web_app_db().await,
+        Example::Compose => user.compose().await,
+    }
+}
+
+struct User<'a> {
+    cluster: &'a HostedCluster,
+    directory: &'a Path,
+}
+
+impl User<'_> {
+    async fn one_vm(&self) -> Result<()> {
+        let file = self.file("one-vm.yaml");
+        self.types(&format!("diff -f {}", file.display()), 8).await?;
+        self.applies_once(&format!("apply -f {} --yes", file.display())).await?;
+        // Nobody has asked for plasmavmc-agent: the host installs it when cloud-init has ended.
+        let client = self.cluster.client(0)?;
+        let reports = client.until_vm("hello", "the guest to report", ANSWERS_WITHIN, |vm| {
+            vm.telemetry.is_some()
+        });
+        reports.await?;
+        self.types("vm usage hello", 0).await?;
+        let said = self.types("guest ensure hello", 0).await?;
+        ensure!(!format!("{said:?}").contains("plasmavmc-agent"), "{said:?}");
+        let said = self.types("guest exec hello -- hostname", 0).await?;
+        ensure!(said.stdout.trim() == "hello", "{said:?}");
+        Ok(())
+    }
+
+    async fn web_app_db(&self) -> Result<()> {
+        let file = self.file("web-app-db.yaml");
+        self.applies_once(&format!("apply -f {} --yes", file.display())).await?;
+        self.page_has(8080, "Hello from the shop").await?;
+        self.types("guest exec shop-app -- pg_isready -h shop-db", 0).await?;
+        Ok(())
+    }
+
+    async fn compose(&self) -> Result<()> {
+        let file = self.file("compose.yaml");
+        // The publisher here has only one image, and there is no Docker Hub.
+        let create = format!(
+            "app create {} --name wiki --expose --image {IMAGE} --registry-mirror http://{MIRROR}",
+            file.display()
+        );
+        self.applies_once(&create).await?;
+        self.page_has(8080, "database wiki").await?;
+
+        let changed = std::fs::read_to_string(&file)?.replace("POSTGRES_DB: wiki", "POSTGRES_DB: other");
+        std::fs::write(&file, changed)?;
+        std::fs::write(self.file(".env"), "PORT=8081\n")?;
+        self.applies_once(&create).await?;
+        self.page_has(8081, "database other").await?;
+        self.types("vm restart wiki", 0).await?;
+        self.page_has(8081, "database other").await
+    }
+
+    fn file(&self, name: &str) -> PathBuf {
+        self.directory.join(name)
+    }
+
+    async fn types(&self, line: &str, status: i32) -> Result<Said> {
+        let words: Vec<&str> = line.split(' ').collect();
+        let said = typed(self.cluster, 0, &words, APPLIED_WITHIN).await?;
+        eprintln!("$ plasmavmc {line}\n{}{}", said.stdout, said.stderr);
+        said.with_status(status).context(line.to_owned())
+    }
+
+    /// The command does something, and nothing when it is repeated.
+    async fn applies_once(&self, line: &str) -> Result<()> {
+        ensure!(!self.types(line, 0).await?.has_nothing_to_do(), "{line} does nothing");
+        let again = self.types(line, 0).await?;
+        ensure!(again.has_nothing_to_do(), "{line} does it again");
+        ensure!(!again.stdout.contains("no longer declared"), "{again:?}");
+        Ok(())
+    }
+
+    /// Waits until this port of the host serves a page with this text.
+    async fn page_has(&self, port: u16, text: &str) -> Result<()> {
+        until(&format!("{text:?} at port {port}"), ANSWERS_WITHIN, async || {
+            let mut stream = TcpStream::connect((self.cluster.lab()[0].ipv4(), port)).await?;
+            stream.write_all(b"GET / HTTP/1.0\r\n\r\n").await?;
+            let mut page = String::new();
+            tokio::time::timeout(Duration::from_secs(30), stream.read_to_string(&mut page)).await??;
+            ensure!(page.contains(text), "{page}");
+            Ok(())
+        })
+        .await
+    }
+}

@@ -1,0 +1,85 @@
+//! `plasmavmc diff` and `apply` with real programs.
+//!
+//! [`torture`] kills what takes part in an apply, [`bench`] measures an apply that has nothing to do, and
+//! [`examples`] applies the files of the documentation.
+
+pub mod bench;
+pub mod examples;
+mod mirror;
+pub mod torture;
+mod typed;
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::lab::cluster::{Client, HostedCluster, micro, until};
+
+pub use typed::{Said, Typed, typed};
+
+/// Long enough for all guests of a file to boot under TCG, one after the other.
+pub const APPLIED_WITHIN: Duration = Duration::from_secs(300);
+const PLANNED_WITHIN: Duration = Duration::from_secs(60);
+/// The exit status of `plasmavmc diff` if it finds changes.
+const CHANGES: i32 = 8;
+
+/// A change that `plasmavmc diff` finds.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub struct Change {
+    pub kind: String,
+    pub name: String,
+    pub action: String,
+    #[serde(default)]
+    pub at_next_start: Vec<String>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Plan {
+    #[serde(default)]
+    changes: Vec<Change>,
+}
+
+/// Runs `plasmavmc diff`, and returns what it would change.
+pub async fn diff(cluster: &HostedCluster, host: usize, file: &str, flags: &[&str]) -> Result<Vec<Change>> {
+    let words = [&["-o", "json", "diff", "-f", file], flags].concat();
+    let said = typed(cluster, host, &words, PLANNED_WITHIN).await?;
+    let plan: Plan = serde_json::from_str(&said.stdout).with_context(|| format!("no plan: {said:?}"))?;
+    said.with_status(if plan.changes.is_empty() { 0 } else { CHANGES })?;
+    Ok(plan.changes)
+}
+
+/// Starts `plasmavmc apply`.
+pub fn begin_apply(cluster: &HostedCluster, host: usize, file: &str, flags: &[&str]) -> Result<Typed> {
+    Typed::begin(cluster, host, &[&["apply", "--yes", "-f", file], flags].concat())
+}
+
+/// Runs `plasmavmc apply` until it ends.
+pub async fn apply(cluster: &HostedCluster, host: usize, file: &str, flags: &[&str]) -> Result<Said> {
+    begin_apply(cluster, host, file, flags)?.ended(APPLIED_WITHIN).await
+}
+
+/// Waits until no server works on anything.
+pub async fn until_idle(client: &Client) -> Result<()> {
+    until("all operations to end", APPLIED_WITHIN, async || {
+        let open = client.open_operations().await?;
+        ensure!(open.is_empty(), "{open:?}");
+        anyhow::Ok(())
+    })
+    .await
+}
+
+/// The `defaults` of a file whose VMs are micro guests, which have a guest agent.
+pub fn micro_guests() -> Result<Value> {
+    let boot = micro("any", "")?.direct_boot.context("a guest without a kernel")?;
+    Ok(json!({
+        "vcpus": 1,
+        "memory_mb": 256,
+        "display": "none",
+        "rng": false,
+        "balloon": false,
+        "pvpanic": false,
+        "direct_boot": { "kernel": boot.kernel, "initrd": boot.initrd, "cmdline": boot.cmdline },
+    }))
+}

@@ -1,0 +1,97 @@
+//! `torture debian`: what only a whole distribution in a guest shows. Under TCG, each of its boots takes minutes.
+
+mod health;
+mod journal;
+mod telemetry;
+mod vlans;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use plasmavmc_kvm::images::QemuImg;
+use plasmavmc_kvm::machine::Machine;
+use plasmavmc_kvm::qga::{Exec, ExecEnd};
+use plasmavmc_types::DiskFormat;
+use serde::Serialize;
+
+use crate::lab::machine::{Place, debian_disk};
+
+const SOON: Duration = Duration::from_secs(20);
+const SCRIPT_WITHIN: Duration = Duration::from_secs(120);
+/// cloud-init would take half of each boot, and these tests are not about it. Without the host keys that it makes,
+/// the SSH server would fail, some seconds after the boot.
+const WITHOUT_CLOUD_INIT: &str = "cloud-init=disabled systemd.mask=ssh.service";
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct Options {
+    /// Run only this test
+    #[arg(long, value_parser = ["journal", "health", "vlans"])]
+    pub only: Option<String>,
+}
+
+/// The result, as one JSON object.
+#[derive(Debug, Default, Serialize)]
+pub struct Report {
+    /// How long each test took, in seconds.
+    pub tests: BTreeMap<&'static str, f64>,
+    pub violations: Vec<String>,
+    pub seconds: f64,
+}
+
+impl Report {
+    pub fn is_success(&self) -> bool {
+        self.violations.is_empty()
+    }
+
+    async fn note(&mut self, name: &'static str, test: impl Future<Output = Result<()>>) {
+        let begun = Instant::now();
+        if let Err(error) = test.await {
+            self.violations.push(format!("{name}: {error:#}"));
+        }
+        let took = begun.elapsed().as_secs_f64();
+        eprintln!("{name}: {took:.0} s");
+        self.tests.insert(name, took);
+        self.seconds += took;
+    }
+}
+
+pub async fn run(options: &Options) -> Result<Report> {
+    let mut report = Report::default();
+    let wants = |name: &str| options.only.as_ref().is_none_or(|only| only == name);
+    if wants("journal") {
+        report.note("journal", journal::tells_a_kill_from_a_stop()).await;
+    }
+    if wants("health") {
+        report.note("health", health::is_told_and_repaired()).await;
+    }
+    if wants("vlans") {
+        report.note("vlans", vlans::keep_guests_apart()).await;
+    }
+    Ok(report)
+}
+
+/// A new disk for a guest, in its place.
+async fn root_disk(place: &Place) -> Result<PathBuf> {
+    let clone = place.directory().join("root.qcow2");
+    let images = QemuImg::find(None).await?;
+    images
+        .clone_linked("root", &clone, (&debian_disk()?, DiskFormat::Qcow2), None)
+        .await?;
+    Ok(clone)
+}
+
+fn exec(path: &str, args: &[&str]) -> Exec {
+    Exec::new(path).args(args.iter().copied())
+}
+
+/// Runs a script in the guest, which must succeed.
+async fn run_script(machine: &Machine, script: &str) -> Result<()> {
+    let ran = machine
+        .agent()
+        .exec(&exec("/bin/sh", &["-c", script]), SCRIPT_WITHIN)
+        .await?;
+    ensure!(ran.end == ExecEnd::Exited(0), "{script}: {ran:?}");
+    Ok(())
+}

@@ -1,0 +1,5 @@
+//! Tortures with real guests.
+
+pub mod channel;
+pub mod debian;
+pub mod patch;

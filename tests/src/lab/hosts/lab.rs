@@ -1,0 +1,162 @@
+//! A lab: hosts on a switch, and the network from which the test's clients reach them.
+
+use std::collections::BTreeSet;
+use std::future::Future;
+use std::ops::Index;
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::links::{Links, between};
+use super::namespace::{Holder, Network};
+use super::{DiskPlan, Host, LabError, OwnedDirectory};
+
+const SWITCH: &str = "\
+link add switch type bridge mcast_snooping 0
+addr add 10.77.0.1/24 dev switch
+addr add fd77::1/64 dev switch nodad
+link set lo up
+link set switch up
+";
+
+/// The number and the disks of a lab's hosts.
+#[derive(Debug, Clone, Copy)]
+pub struct LabPlan {
+    pub hosts: usize,
+    pub disk: DiskPlan,
+}
+
+/// Hosts on one switch. Labs are isolated, so their addresses do not collide.
+#[derive(Debug)]
+pub struct Lab {
+    // Dropped in this order: hosts lose power before their disks are unmounted, and the directory is removed last.
+    hosts: Vec<Host>,
+    links: Mutex<Links>,
+    switch: Arc<Network>,
+    _anchor: Holder,
+    directory: OwnedDirectory,
+}
+
+impl Lab {
+    /// Creates the switch and the hosts and turns them on.
+    pub fn build(plan: LabPlan) -> Result<Self, LabError> {
+        let uid = rustix::process::getuid();
+        if !uid.is_root() {
+            return Err(LabError::NotRoot { uid: uid.as_raw() });
+        }
+        let directory = OwnedDirectory::create("lab")?;
+        crate::lab::stacks::watch(directory.path());
+        let mut unshare = Command::new("unshare");
+        unshare.args(["--net", "--mount", "--"]);
+        let anchor = Holder::start(unshare, "echo ready", "the switch")?;
+        let switch = Network::of(&anchor)?;
+        switch.feed("ip", "iproute2", &["-batch", "-"], SWITCH)?;
+        let links = Links::lay(&switch)?;
+        let hosts = (0..plan.hosts)
+            .map(|index| Host::make(index, plan.disk, directory.path(), &switch, &anchor))
+            .collect::<Result<Vec<_>, _>>()?;
+        Ok(Self {
+            hosts,
+            links: Mutex::new(links),
+            switch: Arc::new(switch),
+            _anchor: anchor,
+            directory,
+        })
+    }
+
+    /// Hosts whose disks are plain directories.
+    pub fn with_hosts(hosts: usize) -> Result<Self, LabError> {
+        Self::build(LabPlan {
+            hosts,
+            disk: DiskPlan::Directory,
+        })
+    }
+
+    pub fn hosts(&self) -> &[Host] {
+        &self.hosts
+    }
+
+    /// The directory of logs and data while the lab exists.
+    pub fn directory(&self) -> &Path {
+        self.directory.path()
+    }
+
+    /// Partitions the network: hosts without a common group cannot reach each other; hosts in no group keep all their
+    /// links. Replaces earlier cuts.
+    pub fn partition(&self, groups: &[&[usize]]) -> Result<(), LabError> {
+        self.links.lock().set(&self.switch, between(groups))
+    }
+
+    /// From now on, packets from `from` do not reach `to`. Adds to earlier cuts.
+    pub fn cut_one_way(&self, from: usize, to: usize) -> Result<(), LabError> {
+        let mut links = self.links.lock();
+        let mut cuts = links.cuts().clone();
+        cuts.insert((from, to));
+        links.set(&self.switch, cuts)
+    }
+
+    /// From now on, a host receives nothing from the others. Adds to earlier cuts.
+    pub fn deafen(&self, host: usize) -> Result<(), LabError> {
+        self.others(host).try_for_each(|other| self.cut_one_way(other, host))
+    }
+
+    /// From now on, the others receive nothing from a host. Adds to earlier cuts.
+    pub fn mute(&self, host: usize) -> Result<(), LabError> {
+        self.others(host).try_for_each(|other| self.cut_one_way(host, other))
+    }
+
+    fn others(&self, host: usize) -> impl Iterator<Item = usize> + use<> {
+        (0..self.hosts.len()).filter(move |other| *other != host)
+    }
+
+    /// Restores every link.
+    pub fn heal(&self) -> Result<(), LabError> {
+        self.links.lock().set(&self.switch, BTreeSet::new())
+    }
+
+    /// Runs a future on a runtime whose threads are in the switch's network: sockets opened there reach the hosts.
+    pub fn run<F>(&self, future: F) -> F::Output
+    where
+        F: Future + Send,
+        F::Output: Send,
+    {
+        self.run_made(|| future)
+    }
+
+    /// The same with a future that is created on that runtime and stays there.
+    pub fn run_made<F>(&self, make: impl FnOnce() -> F + Send) -> F::Output
+    where
+        F: Future,
+        F::Output: Send,
+    {
+        std::thread::scope(|scope| {
+            let thread = scope.spawn(|| {
+                // A thread in the wrong network would make every later result wrong, so this panics.
+                self.switch
+                    .enter()
+                    .expect("this process made the switch and may enter it");
+                let switch = Arc::clone(&self.switch);
+                let runtime = tokio::runtime::Builder::new_multi_thread()
+                    .worker_threads(2)
+                    .on_thread_start(move || {
+                        switch.enter().expect("this process made the switch and may enter it");
+                    })
+                    .enable_all()
+                    .build()
+                    .expect("a runtime starts where threads and descriptors are to be had");
+                runtime.block_on(make())
+            });
+            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
+    }
+}
+
+impl Index<usize> for Lab {
+    type Output = Host;
+
+    fn index(&self, index: usize) -> &Host {
+        &self.hosts[index]
+    }
+}

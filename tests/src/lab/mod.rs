@@ -1,0 +1,12 @@
+//! The lab: every test, torture and benchmark gets its hosts and clusters here.
+
+pub mod cluster;
+pub mod figures;
+pub mod hosts;
+pub mod libvirt;
+pub mod machine;
+pub mod prose;
+pub mod site;
+pub mod stacks;
+pub mod store;
+pub mod trace;

@@ -1,0 +1,197 @@
+//! A guest that writes its journal, checks its own memory, and keeps one TCP connection for as long as it runs.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use parking_lot::Mutex;
+use plasmavmc_proto::api::vm::State;
+use plasmavmc_proto::api::{DiskFormat, HaPolicy, Vm};
+use serde::Serialize;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+use tokio::time::{MissedTickBehavior, timeout};
+
+use super::{HOSTS, SETTLES, qemus_of};
+use crate::failover::guests::{KEEPS_RESTARTING, writing};
+use crate::lab::cluster::hosted::SHARED_POOL;
+use crate::lab::cluster::{HostedCluster, card_in, until};
+use crate::replicas::{Journal, is_protected};
+
+const SHELL_PORT: u16 = 7;
+/// Nothing listens there, so the guest's kernel answers by itself.
+const CLOSED_PORT: u16 = 9;
+/// Changes a part of its memory again and again, and notes if it does not read what it has written.
+const CHECKS_MEMORY: &str = "touch /damage; while :; do \
+    sum=$(head -c 65536 /dev/urandom | tee /memory | md5sum); usleep 300000; \
+    [ \"$sum\" = \"$(md5sum </memory)\" ] || echo damaged >/damage; done &";
+
+/// Where the disk of a guest is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Disks {
+    Shared,
+    Replicated,
+    Local,
+}
+
+impl Disks {
+    pub const ALL: [Self; 3] = [Self::Shared, Self::Replicated, Self::Local];
+}
+
+#[derive(Debug)]
+pub struct Guest {
+    pub vm: Vm,
+    pub disks: Disks,
+    pub journal: Journal,
+    pub address: Ipv4Addr,
+    /// A shell in the guest, and how often it was asked: it counts that, too.
+    shell: (BufReader<TcpStream>, u64),
+}
+
+impl Guest {
+    pub async fn start(cluster: &HostedCluster, number: u8, disks: Disks, memory_mb: u64) -> Result<Self> {
+        let address = Ipv4Addr::new(10, 77, 0, 200 + number);
+        let listens = format!("mount -t devtmpfs dev /dev; nc -l -p {SHELL_PORT} -e /bin/sh & exec /init");
+        let words = format!("journal micro.ip={address}/24 rdinit=/bin/sh -- -c \"{listens}\"");
+        let pool = if disks == Disks::Shared { SHARED_POOL } else { "default" };
+        let mut request = writing(&format!("guest-{number}"), &words, pool, 16)?;
+        request
+            .disks
+            .iter_mut()
+            .for_each(|disk| disk.set_format(DiskFormat::Qcow2));
+        request.set_ha(HaPolicy::Auto);
+        (request.memory_mb, request.nics) = (memory_mb, vec![card_in("lan", "")]);
+        request.copies = if disks == Disks::Replicated { 2 } else { 1 };
+        request.restart = Some(KEEPS_RESTARTING);
+        let vm = cluster.client(0)?.running(request).await?;
+        let journal = Journal::of(cluster, &vm.id);
+        let mut guest = Self {
+            shell: (connect(address).await?, 0),
+            vm,
+            disks,
+            journal,
+            address,
+        };
+        guest.settle(cluster).await?;
+        Ok(guest)
+    }
+
+    /// After the guest has booted again.
+    pub async fn reconnect(&mut self) -> Result<()> {
+        self.shell = (connect(self.address).await?, 0);
+        Ok(())
+    }
+
+    /// Fails unless it is the same guest on the same connection, and its memory is sound.
+    pub async fn check(&mut self) -> Result<()> {
+        let (shell, asked) = &mut self.shell;
+        *asked += 1;
+        shell.write_all(b"n=$((n+1)); echo $n $(cat /damage)\n").await?;
+        let mut answer = String::new();
+        timeout(SETTLES, shell.read_line(&mut answer))
+            .await
+            .context("its connection is silent")??;
+        ensure!(
+            answer.trim() == asked.to_string(),
+            "asked {asked} times, it says {answer:?}"
+        );
+        Ok(())
+    }
+
+    /// Waits until the guest writes, in the only QEMU of its VM, and is as well protected as its disks allow.
+    pub async fn settle(&mut self, cluster: &HostedCluster) -> Result<()> {
+        self.journal.writes().await?;
+        let client = cluster.client(0)?;
+        self.vm = until("the VM to be in one place", SETTLES, async || {
+            let vm = client.get(&self.vm.id).await?;
+            let is_protected = match self.disks {
+                Disks::Shared => vm.leased,
+                Disks::Replicated => is_protected(&vm),
+                Disks::Local => true,
+            };
+            ensure!(vm.state() == State::Running && is_protected, "{vm:?}");
+            let hosts = (0..HOSTS).flat_map(|host| qemus_of(cluster, host, &vm.id).into_iter().map(move |_| host));
+            let hosts: Vec<usize> = hosts.collect();
+            ensure!(hosts == [cluster.host_called(&vm.host)?], "QEMUs on {hosts:?}: {vm:?}");
+            Ok(vm)
+        })
+        .await?;
+        let said = self.journal.said();
+        ensure!(said.lost == 0 && said.faults.is_empty(), "{said:?}");
+        Ok(())
+    }
+
+    /// Waits until no host has files of the VM that it does not need.
+    pub async fn until_nothing_is_left(&self, cluster: &HostedCluster) -> Result<()> {
+        let copies = match self.disks {
+            Disks::Shared => 0,
+            Disks::Local => 1,
+            Disks::Replicated => 2,
+        };
+        until("surplus copies to be deleted", SETTLES, async || {
+            let mut files = Vec::new();
+            for host in 0..HOSTS {
+                let names = std::fs::read_dir(cluster.own_pool(host))?.flatten();
+                let names = names.map(|entry| entry.file_name().to_string_lossy().into_owned());
+                files.extend(names.filter(|name| name.contains(&self.vm.id) && !name.starts_with('.')));
+            }
+            ensure!(files.len() == copies, "{files:?}");
+            Ok(())
+        })
+        .await
+    }
+}
+
+/// Does something, and returns the longest time in which the guest with this address did not answer meanwhile.
+pub async fn longest_gap<T>(
+    address: Ipv4Addr,
+    probe_every: Duration,
+    during: impl Future<Output = Result<T>>,
+) -> Result<(T, Duration)> {
+    let answers = Arc::new(Mutex::new(vec![Instant::now()]));
+    let probes = async {
+        let mut every = tokio::time::interval(probe_every);
+        every.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        loop {
+            every.tick().await;
+            tokio::spawn(probe((address, CLOSED_PORT).into(), Arc::clone(&answers)));
+        }
+    };
+    let done = async {
+        let done = during.await?;
+        let ended = Instant::now();
+        let has_answered = async || {
+            answers
+                .lock()
+                .last()
+                .filter(|at| **at > ended)
+                .map(drop)
+                .ok_or("silent")
+        };
+        until("the guest to answer", SETTLES, has_answered).await?;
+        anyhow::Ok(done)
+    };
+    let done = tokio::select! {
+        done = done => done?,
+        never = probes => never,
+    };
+    let longest = answers.lock().windows(2).map(|pair| pair[1] - pair[0]).max();
+    Ok((done, longest.unwrap_or_default()))
+}
+
+/// One packet that is never sent again, so that a lost one does not count as a long pause.
+async fn probe(address: SocketAddr, answers: Arc<Mutex<Vec<Instant>>>) {
+    let answer = timeout(Duration::from_millis(900), TcpStream::connect(address)).await;
+    if answer.is_ok_and(|it| it.is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)) {
+        answers.lock().push(Instant::now());
+    }
+}
+
+async fn connect(address: Ipv4Addr) -> Result<BufReader<TcpStream>> {
+    let connects = async || TcpStream::connect((address, SHELL_PORT)).await;
+    let mut shell = until("the guest to listen", SETTLES, connects).await?;
+    shell.write_all(format!("{CHECKS_MEMORY}\n").as_bytes()).await?;
+    Ok(BufReader::new(shell))
+}

@@ -1,0 +1,228 @@
+//! A server that dies at every step of its work, and is restarted.
+//!
+//! The test arms one failpoint of a server, and a client takes a VM through its whole lifecycle, repeating every
+//! request without a response. When the server dies, it is restarted with no failpoint armed. The test passes if every
+//! step ends as without the crash, no VM ever has two QEMUs, and nothing is left at the end.
+//!
+//! ```text
+//!   arm NAME ──▶ create ▸ pause ▸ resume ▸ reset ▸ update ▸ restart ▸ stop ▸ start ▸ delete ──▶ no debris
+//!                  └── died here? started again, unarmed; the same request once more
+//! ```
+//! Failpoints in the handling of images have a lifecycle of their own, and those in the handling of failed hosts need
+//! three hosts (`together`).
+
+mod images;
+mod life;
+mod persistent;
+mod together;
+
+use std::collections::BTreeMap;
+use std::process::Command;
+use std::time::Instant;
+
+use anyhow::{Context, Result, ensure};
+use plasmavmc_proto::api::{DeleteImageRequest, ListImagesRequest};
+use serde::Serialize;
+
+use crate::lab::cluster::node::SPARE_POOL;
+use crate::lab::cluster::{Cluster, Programs, Site};
+use life::Guest;
+use persistent::Persistent;
+pub use together::run as run_together;
+
+/// The environment variable that arms a failpoint of the server.
+pub const ENV: &str = "PLASMAVMC_FAILPOINT";
+
+/// Which failpoints to test, and how many times each is passed before it kills.
+#[derive(Debug, Clone, clap::Args)]
+pub struct Failpoints {
+    /// Only failpoints with these prefixes, separated by commas
+    #[arg(long, value_delimiter = ',')]
+    pub only: Vec<String>,
+    /// Skip failpoints with these prefixes
+    #[arg(long, value_delimiter = ',')]
+    pub except: Vec<String>,
+    /// Die at the first, the second ... time a failpoint is reached, up to this one
+    #[arg(long, default_value_t = 4)]
+    pub hits: u32,
+    /// Only the failpoints after each step, and no more of a lifecycle than leads to them
+    #[arg(long)]
+    pub quick: bool,
+}
+
+/// Failpoints that need a guest with an agent.
+const OF_GUESTS: [&str; 3] = ["stop-", "reboot-", "power-"];
+
+/// Failpoints in the handling of images.
+const OF_IMAGES: [&str; 4] = ["engine-", "import-", "copy-", "clean-"];
+
+/// Failpoints in the handling of failed hosts, which a single host does not reach. See `together`.
+const OF_CLUSTERS: [&str; 5] = ["fence-", "failover-", "freeze-", "thaw-", "leave-"];
+
+impl Failpoints {
+    fn wants(&self, name: &str) -> bool {
+        let begins = |list: &[String]| list.iter().any(|start| name.starts_with(start.as_str()));
+        // Nothing changes between two steps: a death before one is a death after the previous one.
+        let is_new = !self.quick || name.ends_with("-after");
+        is_new && (self.only.is_empty() || begins(&self.only)) && !begins(&self.except)
+    }
+
+    /// The chosen failpoints that need a cluster, or the others.
+    fn names(&self, of_clusters: bool) -> Result<Vec<String>> {
+        let listed = Command::new(Programs::mortal()?.server)
+            .arg("--list-failpoints")
+            .output()?;
+        ensure!(
+            listed.status.success(),
+            "the server does not list its failpoints: {listed:?}"
+        );
+        let all = String::from_utf8(listed.stdout)?;
+        let is_of_clusters = |name: &str| OF_CLUSTERS.iter().any(|start| name.starts_with(start));
+        // `torture migrate` reaches these.
+        let all = all.lines().filter(|name| !name.starts_with("migration-"));
+        let chosen = all.filter(|name| self.wants(name) && is_of_clusters(name) == of_clusters);
+        Ok(chosen.map(str::to_owned).collect())
+    }
+}
+
+/// The result, as one JSON object.
+#[derive(Debug, Default, Serialize)]
+pub struct Report {
+    pub cases: u32,
+    /// How many times a server died, by failpoint and by step of the VM's lifecycle.
+    pub deaths: BTreeMap<String, BTreeMap<String, u32>>,
+    /// Failpoints that no case reached.
+    pub never_reached: Vec<String>,
+    pub violations: Vec<String>,
+    pub slowest_s: f64,
+    pub seconds: f64,
+}
+
+impl Report {
+    pub fn is_success(&self) -> bool {
+        self.violations.is_empty() && self.cases > 0 && self.never_reached.is_empty()
+    }
+
+    /// How many times a server died.
+    pub fn died(&self) -> u32 {
+        self.deaths.values().flat_map(BTreeMap::values).sum()
+    }
+}
+
+/// Takes one VM after the other through its lifecycle, each time with another failpoint armed.
+pub async fn run(options: &Failpoints) -> Result<Report> {
+    let begun = Instant::now();
+    let mut report = Report::default();
+    let cluster = Cluster::plan_at(Site::new()?, Programs::mortal()?, 1)?;
+    for node in cluster.nodes() {
+        // Images are copied from one pool to the other.
+        std::fs::create_dir_all(node.pool(SPARE_POOL))?;
+    }
+    cluster.form().await.with_context(|| cluster.last_words())?;
+    for name in &options.names(false)? {
+        let mut reached = false;
+        for hit in 1..=options.hits {
+            let case = Instant::now();
+            let outcome = one_case(&cluster, name, hit, options.quick).await;
+            report.cases += 1;
+            report.slowest_s = report.slowest_s.max(case.elapsed().as_secs_f64());
+            match outcome {
+                Ok(Some(step)) => {
+                    reached = true;
+                    eprintln!("{name}:{hit}: died in {step}, {:.1} s", case.elapsed().as_secs_f64());
+                    let steps = report.deaths.entry(name.to_owned()).or_default();
+                    *steps.entry(step.to_owned()).or_default() += 1;
+                }
+                // If it was not reached this many times, it will not be reached more often.
+                Ok(None) => break,
+                Err(error) => {
+                    reached = true;
+                    let violation = format!("{name}:{hit}: {error:#}");
+                    eprintln!("{violation}\n{}", cluster.last_words());
+                    report.violations.push(violation);
+                    clear(&cluster).await.context("clearing up after a violation")?;
+                }
+            }
+        }
+        if !reached {
+            report.never_reached.push(name.to_owned());
+        }
+    }
+    report.seconds = begun.elapsed().as_secs_f64();
+    Ok(report)
+}
+
+/// Takes a VM through its lifecycle. Returns the step in which the server died, if it did.
+async fn one_case(cluster: &Cluster, name: &str, hit: u32, quick: bool) -> Result<Option<&'static str>> {
+    let armed = format!("{name}:{hit}");
+    // A host opens only one session in its lifetime.
+    if name.starts_with("session-") {
+        let cluster = Cluster::plan_at(Site::new()?, Programs::mortal()?, 1)?;
+        let node = cluster.nodes().first().context("a node")?;
+        node.start(cluster.programs(), &["--init"], &[(ENV, &armed)])?;
+        let client = Persistent::new(&cluster, node, quick)?;
+        let outcome = one_life(&cluster, &client, &armed, Subject::Vm(Guest::Bare)).await;
+        return outcome.with_context(|| cluster.last_words());
+    }
+    let node = cluster.nodes().first().context("a node")?;
+    node.kill();
+    cluster.restart(node, &[(ENV, &armed)])?;
+    let begins = |starts: &[&str]| starts.iter().any(|start| name.starts_with(start));
+    let subject = if begins(&OF_IMAGES) {
+        Subject::Image
+    } else if begins(&OF_GUESTS) {
+        Subject::Vm(Guest::Micro)
+    } else {
+        Subject::Vm(Guest::Bare)
+    };
+    one_life(cluster, &Persistent::new(cluster, node, quick)?, &armed, subject).await
+}
+
+/// What goes through its lifecycle.
+enum Subject {
+    Vm(Guest),
+    Image,
+}
+
+async fn one_life(
+    cluster: &Cluster,
+    client: &Persistent<'_>,
+    armed: &str,
+    subject: Subject,
+) -> Result<Option<&'static str>> {
+    // Replaces characters that request ids and names cannot contain.
+    let case = armed.replace(':', "-");
+    match subject {
+        Subject::Vm(guest) => life::whole(cluster, client, &case, guest).await?,
+        Subject::Image => images::whole(cluster, client, &case).await?,
+    }
+    Ok(client.died_in())
+}
+
+/// Cleans up, so that one violation does not fail the following cases.
+async fn clear(cluster: &Cluster) -> Result<()> {
+    let node = cluster.nodes().first().context("a node")?;
+    node.kill();
+    cluster.restart(node, &[])?;
+    let client = cluster.until_serves(node).await?;
+    client.activate(&node.name).await?;
+    for vm in client.list().await? {
+        // If a VM cannot be deleted, the following cases report it.
+        let _ = client.delete(&vm.id, true).await;
+    }
+    let images = client.images().list_images(ListImagesRequest::default()).await?;
+    for image in images.into_inner().images {
+        let request = DeleteImageRequest { name: image.name };
+        client.images().delete_image(request).await?;
+    }
+    let pools = [node.pool("default"), node.pool(SPARE_POOL)].map(std::fs::read_dir);
+    let files = pools.into_iter().flatten().flatten().flatten();
+    for file in files.filter(|entry| entry.path().is_file()) {
+        std::fs::remove_file(file.path())?;
+    }
+    let cleared = cluster
+        .until_no_debris(&client, crate::lab::cluster::formation::WHOLE)
+        .await;
+    ensure!(cleared.is_ok(), "{cleared:?}");
+    Ok(())
+}

@@ -1,0 +1,130 @@
+//! A cluster for the scripts in `web/tests`, which drive a browser. They call the command line themselves, and ask this
+//! program for what needs the lab: one line for each request and each answer, on a socket.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use plasmavmc_proto::api::{CreateVmRequest, UpdateVmRequest, VmSpec};
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::UnixListener;
+use tokio::process::Command;
+use tokio::time::{interval, timeout};
+
+use crate::lab::cluster::{HostedCluster, PUBLISHER, Publisher, bare, micro, offer, small_images};
+use crate::lab::hosts::DiskPlan;
+
+const NODE_ENV: &str = "PLASMAVMC_NODE";
+/// One more waits outside of the cluster.
+const MEMBERS: usize = 3;
+const IMAGES: [&str; 2] = ["debian-12", "alpine"];
+const ENDS_WITHIN: Duration = Duration::from_secs(900);
+
+/// Runs a script until it ends. It prints to this program's output.
+pub fn drive(script: &str) -> Result<()> {
+    let offers = IMAGES.map(|name| offer(name, &format!("{name}.qcow2"))).concat();
+    let cluster = HostedCluster::build_with_images(MEMBERS + 1, &offers)?;
+    cluster.run(async || {
+        let _publisher = Publisher::start(&small_images(cluster.lab().directory(), &IMAGES)?, PUBLISHER).await?;
+        cluster.found().await?;
+        let invitation = cluster.client(0)?.invitation(2).await?;
+        for host in 1..MEMBERS {
+            cluster.serve(host, &["--join", &invitation])?;
+            cluster.until_whole(host, host + 1).await?;
+        }
+        run_script(&cluster, script).await
+    })
+}
+
+/// The same on hosts that look like those of a home: they have names, and large disks that are empty.
+pub fn drive_at_home(script: &str) -> Result<()> {
+    let cluster = HostedCluster::build_named(&["attic", "cellar", "office"], DiskPlan::Limited { mib: 480 << 10 })?;
+    cluster.run(async || {
+        cluster.form().await?;
+        run_script(&cluster, script).await
+    })
+}
+
+async fn run_script(cluster: &HostedCluster, script: &str) -> Result<()> {
+    let socket = cluster.lab().directory().join("requests");
+    let requests = UnixListener::bind(&socket)?;
+    let boot = micro("any", "")?.direct_boot.context("the micro guest has no kernel")?;
+    let lab = json!({
+        "servers": (0..MEMBERS).map(|host| cluster.api(host)).collect::<Vec<_>>(),
+        "cli": cluster.programs().cli, "authority": cluster.authority(0),
+        "socket": socket, "directory": cluster.lab().directory(), "publisher": PUBLISHER,
+        "micro": ["--kernel", boot.kernel, "--initrd", boot.initrd, "--cmdline", boot.cmdline],
+    });
+    let mut node = Command::new(std::env::var_os(NODE_ENV).unwrap_or_else(|| "node".into()));
+    node.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../web"));
+    // The browser's profile goes away with the lab.
+    node.arg(script)
+        .env("LAB", lab.to_string())
+        .env("TMPDIR", cluster.lab().directory());
+    let mut node = node
+        .kill_on_drop(true)
+        .spawn()
+        .context("Node.js is missing: run `cargo xtask setup`")?;
+    tokio::select! {
+        ended = timeout(ENDS_WITHIN, node.wait()) => ensure!(ended??.success(), "{script} has failed"),
+        answered = answer(cluster, requests) => answered?,
+    }
+    Ok(())
+}
+
+async fn answer(cluster: &HostedCluster, requests: UnixListener) -> Result<()> {
+    loop {
+        let mut script = BufReader::new(requests.accept().await?.0);
+        let mut line = String::new();
+        script.read_line(&mut line).await?;
+        let answer = carry_out(cluster, &line.split_whitespace().collect::<Vec<_>>()).await?;
+        script.write_all(format!("{answer}\n").as_bytes()).await?;
+    }
+}
+
+async fn carry_out(cluster: &HostedCluster, words: &[&str]) -> Result<Value> {
+    let number = words.get(1).context("a request has no number")?.parse::<usize>()?;
+    match words {
+        ["power-cut", _] => cluster.lab()[number].power_cut()?,
+        ["power-on", _] => cluster.boot(number)?,
+        ["join", _, invitation] => cluster.serve(number, &["--join", invitation])?,
+        ["pid", _] => return Ok(json!(cluster.server(number).map(|server| server.pid()))),
+        ["create-vms", _] => {
+            let client = cluster.client(1)?;
+            for vm in 0..number {
+                client
+                    .create(CreateVmRequest {
+                        powered_off: true,
+                        ..bare(&format!("vm-{vm}"))
+                    })
+                    .await?;
+            }
+        }
+        ["change-vms", _, per_second] => change_vms(cluster, number, per_second.parse()?).await?,
+        _ => bail!("nobody knows the request {words:?}"),
+    }
+    Ok(Value::Null)
+}
+
+/// Changes the memory of so many VMs, one after the other.
+async fn change_vms(cluster: &HostedCluster, vms: usize, per_second: u32) -> Result<()> {
+    let client = cluster.client(1)?;
+    let mut turns = interval(Duration::from_secs(1) / per_second);
+    for vm in 0..vms {
+        turns.tick().await;
+        let request = UpdateVmRequest {
+            id: format!("vm-{vm}"),
+            spec: Some(VmSpec {
+                memory_mb: 100 + u64::from(rand::random::<u8>()),
+                ..VmSpec::default()
+            }),
+            update_mask: Some(prost_types::FieldMask {
+                paths: vec!["memory_mb".to_owned()],
+            }),
+            ..UpdateVmRequest::default()
+        };
+        client.vms().update_vm(request).await?;
+    }
+    Ok(())
+}

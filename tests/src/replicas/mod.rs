@@ -1,0 +1,127 @@
+//! Guests with replicated disks, observed from outside.
+//!
+//! The micro guest (`journal`) writes numbered records, flushes each, and then says so on its console. The [`Journal`]
+//! reads the console. Whatever it has read must be on every copy that counts, and the next boot must find it.
+
+pub(crate) mod faults;
+mod journal;
+pub mod torture;
+
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use plasmavmc_proto::api::vm::State;
+use plasmavmc_proto::api::{CreateVmRequest, DiskFormat, HaPolicy, PauseVmRequest, ResumeVmRequest, Vm, operation};
+
+pub use journal::{Journal, Said};
+
+use crate::failover::guests::writing;
+use crate::lab::cluster::{Client, HostedCluster};
+
+/// As the guest writes them.
+const RECORDS: u64 = 1024;
+const RECORD_BYTES: usize = 4096;
+const DISK_MB: u64 = 16;
+/// After the VM is protected, or should be.
+pub const PROTECTED_WITHIN: Duration = Duration::from_secs(120);
+
+/// A guest that writes its journal to a disk with two copies.
+pub fn journaling(name: &str, format: DiskFormat) -> Result<CreateVmRequest> {
+    let mut request = writing(name, "journal", "default", DISK_MB)?;
+    request.disks.iter_mut().for_each(|disk| disk.set_format(format));
+    request.set_ha(HaPolicy::Auto);
+    request.copies = 2;
+    Ok(request)
+}
+
+/// The hosts that have all data of a VM.
+pub fn in_sync(vm: &Vm) -> &[String] {
+    vm.replication.as_ref().map_or(&[], |replication| &replication.in_sync)
+}
+
+pub fn is_protected(vm: &Vm) -> bool {
+    vm.state() == State::Running && vm.leased && in_sync(vm).len() >= 2
+}
+
+pub async fn until_protected(client: &Client, id: &str) -> Result<Vm> {
+    client
+        .until_vm(id, "it to be protected", PROTECTED_WITHIN, is_protected)
+        .await
+}
+
+/// The host of a protected VM, and that of its replica.
+pub fn hosts_of(cluster: &HostedCluster, vm: &Vm) -> Result<(usize, usize)> {
+    let replica = in_sync(vm)
+        .iter()
+        .find(|host| **host != vm.host)
+        .context("no replica")?;
+    Ok((cluster.host_called(&vm.host)?, cluster.host_called(replica)?))
+}
+
+/// The file of a VM's only disk on a host.
+pub fn file_of(cluster: &HostedCluster, host: usize, vm: &Vm) -> PathBuf {
+    cluster.own_pool(host).join(format!("{}.{}", vm.name, vm.id))
+}
+
+/// The programs that write replicas on a host.
+pub fn daemons(cluster: &HostedCluster, host: usize) -> Vec<u32> {
+    cluster.programs_of(host, "qemu-storage-daemon")
+}
+
+/// What a guest would read from the copy on a host.
+fn content(cluster: &HostedCluster, host: usize, vm: &Vm) -> Result<Vec<u8>> {
+    let disk = vm.spec.iter().flat_map(|spec| &spec.disks).next().context("a disk")?;
+    let format = if disk.format() == DiskFormat::Raw {
+        "raw"
+    } else {
+        "qcow2"
+    };
+    let raw = cluster.lab().directory().join("content");
+    let converted = Command::new("qemu-img")
+        .args(["convert", "-U", "-f", format, "-O", "raw"])
+        .args([&file_of(cluster, host, vm), &raw])
+        .output()?;
+    ensure!(converted.status.success(), "{converted:?}");
+    Ok(std::fs::read(raw)?)
+}
+
+/// What the copies of a VM have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Compared {
+    pub are_equal: bool,
+    /// Acknowledged records that a copy lacks, although no later one has replaced them.
+    pub lost: usize,
+}
+
+/// Pauses a protected VM, and reads both copies. `None`: it has lost its replica meanwhile.
+pub async fn compare(cluster: &HostedCluster, client: &Client, vm: &Vm, journal: &Journal) -> Result<Option<Compared>> {
+    let (id, wait, request_id) = (vm.id.clone(), true, String::new());
+    let pause = PauseVmRequest { id, wait, request_id };
+    let paused = client.vms().pause_vm(pause.clone()).await?.into_inner();
+    ensure!(paused.state() == operation::State::Done, "{paused:?}");
+    let (before, acked) = (client.get(&vm.id).await?, journal.said().newest);
+    let (owner, replica) = hosts_of(cluster, vm)?;
+    let contents = [content(cluster, owner, vm)?, content(cluster, replica, vm)?];
+    let after = client.get(&vm.id).await?;
+    let PauseVmRequest { id, wait, request_id } = pause;
+    client.vms().resume_vm(ResumeVmRequest { id, wait, request_id }).await?;
+    ensure!(after.state() == State::Paused, "it has not stayed paused: {after:?}");
+    let lacks = |content: &Vec<u8>, number: u64| {
+        let record = &content[(number % RECORDS) as usize * RECORD_BYTES..][..RECORD_BYTES];
+        let found = String::from_utf8_lossy(record);
+        let found: Option<u64> = found.lines().next().and_then(|line| line.parse().ok());
+        found.is_none_or(|found| found < number)
+    };
+    let recent = acked.saturating_sub(RECORDS) + 1..=acked;
+    let lost = recent.filter(|number| contents.iter().any(|content| lacks(content, *number)));
+    let compared = Compared {
+        are_equal: contents[0] == contents[1],
+        lost: lost.count(),
+    };
+    Ok([before, after]
+        .iter()
+        .all(|seen| in_sync(seen) == in_sync(vm))
+        .then_some(compared))
+}

@@ -1,0 +1,185 @@
+//! `torture disks`: random faults, one after the other, on guests with replicated disks. No acknowledged write may get
+//! lost, no VM may run twice, and after each fault both copies must become equal again.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use plasmavmc_proto::api::{DiskFormat, Vm};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use serde::Serialize;
+
+use super::faults::Fault;
+use super::{Journal, PROTECTED_WITHIN, compare, journaling, until_protected};
+use crate::failover::guests::KEEPS_RESTARTING;
+use crate::failover::{Sampler, Striker};
+use crate::lab::cluster::HostedCluster;
+
+const HOSTS: usize = 3;
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct Options {
+    /// Number of faults
+    #[arg(long, default_value_t = 300)]
+    pub faults: usize,
+    /// Number of guests; their disks are qcow2 and raw in turn
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..))]
+    pub guests: u8,
+    /// The same seed gives the same order of faults
+    #[arg(long, default_value_t = 1)]
+    pub seed: u64,
+    /// Each fault once
+    #[arg(long)]
+    pub quick: bool,
+}
+
+/// The result, as one JSON object.
+#[derive(Debug, Default, Serialize)]
+pub struct Report {
+    pub faults: u32,
+    pub kinds: BTreeMap<Fault, u32>,
+    pub acked: u64,
+    pub lost_writes: u64,
+    pub double_runs: usize,
+    pub stuck: u32,
+    /// How often both copies were read, and how often they differed.
+    pub compared: u32,
+    pub unequal: u32,
+    pub boots: u32,
+    /// The longest time between two writes of a guest whose replica has failed.
+    pub max_pause_ms: u64,
+    pub max_pause_ms_by_kind: BTreeMap<Fault, u64>,
+    /// The same until the replica is in sync again, over a slow link. Nothing limits it yet, so it is only reported.
+    pub max_resync_pause_ms: u64,
+    pub problems: Vec<String>,
+    pub seconds: f64,
+}
+
+impl Report {
+    pub fn is_success(&self) -> bool {
+        self.lost_writes == 0
+            && self.double_runs == 0
+            && self.stuck == 0
+            && self.unequal == 0
+            && self.problems.is_empty()
+    }
+}
+
+struct Guest {
+    vm: Vm,
+    journal: Journal,
+}
+
+pub fn run(options: &Options) -> Result<Report> {
+    let began = Instant::now();
+    let cluster = HostedCluster::build_with_volatile_pools(HOSTS)?;
+    let sampler = Sampler::start(cluster.lab().directory());
+    let mut report = cluster.run(async || {
+        cluster.form().await?;
+        rage(&cluster, options, &sampler).await
+    })?;
+    let doubles = sampler.doubles();
+    report
+        .problems
+        .extend(doubles.iter().map(|double| format!("{double:?}")));
+    report.double_runs = doubles.len();
+    report.seconds = began.elapsed().as_secs_f64();
+    Ok(report)
+}
+
+async fn populate(cluster: &HostedCluster, guests: u8) -> Result<Vec<Guest>> {
+    let mut all = Vec::new();
+    for (number, format) in (0..guests).zip([DiskFormat::Qcow2, DiskFormat::Raw].into_iter().cycle()) {
+        let mut request = journaling(&format!("guest-{number}"), format)?;
+        request.restart = Some(KEEPS_RESTARTING);
+        let vm = cluster.client(0)?.running(request).await?;
+        let journal = Journal::of(cluster, &vm.id);
+        all.push(Guest { vm, journal });
+    }
+    Ok(all)
+}
+
+async fn rage(cluster: &HostedCluster, options: &Options, sampler: &Sampler) -> Result<Report> {
+    let mut guests = populate(cluster, options.guests).await?;
+    let mut report = Report::default();
+    let mut striker = Striker {
+        cluster,
+        random: StdRng::seed_from_u64(options.seed),
+        tally: BTreeMap::new(),
+    };
+    settle(cluster, &mut guests, &mut report).await?;
+    let faults = if options.quick {
+        Fault::ALL.len()
+    } else {
+        options.faults
+    };
+    for number in 0..faults {
+        // First each fault once, so that even a short run covers all of them.
+        let any = Fault::ALL[striker.random.random_range(0..Fault::ALL.len())];
+        let fault = Fault::ALL.get(number).copied().unwrap_or(any);
+        let aim = &guests[striker.random.random_range(0..guests.len())];
+        let (began, vm) = (Instant::now(), &aim.vm);
+        eprintln!("{}/{faults}: {fault:?} of {} on {}", number + 1, vm.name, vm.host);
+        aim.journal.take_longest_pause();
+        let struck = striker.strike_copies(fault, vm).await;
+        struck.with_context(|| format!("{fault:?}, number {number}"))?;
+        if fault.is_of_replica() && aim.journal.writes().await.is_ok() {
+            let pause_ms = u64::try_from(aim.journal.take_longest_pause().as_millis())?;
+            let longest = report.max_pause_ms_by_kind.entry(fault).or_default();
+            (*longest, report.max_pause_ms) = (pause_ms.max(*longest), pause_ms.max(report.max_pause_ms));
+        }
+        if fault == Fault::SlowLinkInJoin {
+            // The comparison of the copies stops the guest, too, so the pause is taken before it.
+            until_protected(&cluster.client_within(0, Duration::from_secs(60))?, &vm.id).await?;
+            aim.journal.writes().await?;
+            let pause_ms = u64::try_from(aim.journal.take_longest_pause().as_millis())?;
+            report.max_resync_pause_ms = pause_ms.max(report.max_resync_pause_ms);
+        }
+        report.faults += 1;
+        *report.kinds.entry(fault).or_default() += 1;
+        if let Err(error) = settle(cluster, &mut guests, &mut report).await {
+            report.stuck += 1;
+            report.problems.push(format!("{fault:?}, number {number}: {error:#}"));
+        }
+        let is_lost = guests.iter().any(|guest| guest.journal.said().lost > 0);
+        if !report.is_success() || is_lost || !sampler.doubles().is_empty() {
+            eprintln!("{}", cluster.last_words_of(80));
+            break;
+        }
+        eprintln!("  protected again after {:.1} s", began.elapsed().as_secs_f64());
+    }
+    for said in guests.iter().map(|guest| guest.journal.said()) {
+        report.acked += said.acked;
+        report.lost_writes += said.lost;
+        report.boots += said.boots;
+        report.problems.extend(said.faults);
+    }
+    Ok(report)
+}
+
+/// Waits until all guests write and are protected, and compares their copies.
+async fn settle(cluster: &HostedCluster, guests: &mut [Guest], report: &mut Report) -> Result<()> {
+    for host in 0..HOSTS {
+        cluster.until_whole(host, HOSTS).await?;
+    }
+    let client = cluster.client_within(0, Duration::from_secs(60))?;
+    for guest in guests {
+        let began = Instant::now();
+        // What the store says may be from before the fault, until the guest has written.
+        let compared = loop {
+            guest.journal.writes().await?;
+            guest.vm = until_protected(&client, &guest.vm.id).await?;
+            match compare(cluster, &client, &guest.vm, &guest.journal).await {
+                Ok(Some(compared)) => break compared,
+                unsettled if began.elapsed() < PROTECTED_WITHIN => eprintln!("  not compared yet: {unsettled:?}"),
+                unsettled => anyhow::bail!("{} does not stay protected: {unsettled:?}", guest.vm.name),
+            }
+        };
+        report.compared += 1;
+        report.unequal += u32::from(!compared.are_equal);
+        report.lost_writes += compared.lost as u64;
+        guest.journal.writes().await?;
+    }
+    Ok(())
+}

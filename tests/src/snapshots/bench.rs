@@ -1,0 +1,173 @@
+//! `bench backup`: a full backup beside one with 1 % changed, what a backup costs the writes of its guest, and whether
+//! it can be restored.
+
+use std::time::Instant;
+
+use anyhow::{Context, Result};
+use plasmavmc_proto::api::{Disk, HaPolicy};
+use serde::Serialize;
+use serde_json::Value;
+
+use super::{UNPACK, script};
+use crate::lab::cluster::{HostedCluster, micro, pool_disk};
+use crate::lab::figures::median;
+
+/// Prints how many hundredths of a second 200 writes of 4 KiB and their flushes take, at a place that `$1` chooses.
+const WRITES: &str = r#"writes() {
+    guest db "t() { tr -d . </proc/uptime | cut -d' ' -f1; }; a=\$(t); for i in \$(seq 20); do
+        dd if=/dev/urandom of=/dev/vdb bs=4k count=10 seek=\$(($1 % 200 * 320 + i * 16)) oflag=direct conv=notrunc,fsync 2>/dev/null
+    done; expr \$(t) - \$a"
+}
+"#;
+
+/// Holds a full backup to the directory `$to` and lets it go on, in turn, because the machine's speed drifts. The first sample after each
+/// switch is left out.
+const IN_TURN: &str = r#"
+    plasmavmc backup target add $to $LAB/$to >/dev/null
+    job=$(plasmavmc backup create db --target $to --no-wait); soon says 'uploading disks' plasmavmc op get $job
+    worker=$(pgrep --ns $$ --nslist net -x plasmavmc-backu); n=0
+    three() { writes $((n += 4)) >/dev/null; for more in 1 2 3; do echo $1 $(writes $((n + more))); done; }
+    while with=$(three with) && kill -STOP $worker 2>/dev/null; do
+        echo "$with"; n=$((n + 4)); three without; kill -CONT $worker
+    done
+    plasmavmc op wait $job >/dev/null
+"#;
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct Options {
+    /// Size of the disk, which is full of random data
+    #[arg(long, default_value_t = 2048)]
+    pub size_mb: u64,
+}
+
+#[derive(Debug, Serialize)]
+pub struct Run {
+    read_mb: f64,
+    added_mb: f64,
+    seconds: f64,
+}
+
+/// The median time of a write of the guest, without a full backup and with it.
+#[derive(Debug, Serialize)]
+pub struct Latency {
+    without_ms: f64,
+    with_ms: f64,
+    ratio: f64,
+}
+
+#[derive(Debug, Serialize)]
+pub struct Report {
+    /// While the guest is idle.
+    full: Run,
+    /// 1 % of the disk has changed, in pieces of 1 MiB...
+    incremental: Run,
+    /// ...and of 64 KiB, evenly spread.
+    scattered: Run,
+    /// With a repository in memory, which stands for one on another machine...
+    latency: Latency,
+    /// ...and with one on the disk of the pool.
+    latency_on_one_disk: Latency,
+    restore_seconds: f64,
+    /// The restored disk and the one that restic unpacks have the hash of the original, the guest boots, and restic finds
+    /// no error. Otherwise there is no report.
+    verified: bool,
+}
+
+/// The report of a backup that has ended. `command` prints its operation.
+fn run_of(printed: &str) -> Result<Run> {
+    let operation: Value = serde_json::from_str(printed)?;
+    let step = operation["step"].as_str().context("a step")?;
+    let figure = |word: &str| step.split_once(word)?.0.rsplit(' ').next()?.parse().ok();
+    let time = |field: &str| {
+        operation[field]
+            .as_f64()
+            .or_else(|| operation[field].as_str()?.parse().ok())
+            .context("a time")
+    };
+    Ok(Run {
+        read_mb: figure(" MiB read").context("what was read")?,
+        added_mb: figure(" MiB added").context("what was added")?,
+        seconds: (time("updated_at_ms")? - time("created_at_ms")?) / 1000.0,
+    })
+}
+
+/// `samples` is what [`IN_TURN`] has printed.
+fn latency_of(samples: &str) -> Latency {
+    let [without_ms, with_ms] = ["without ", "with "].map(|kind| {
+        let times = samples.lines().filter_map(|line| line.strip_prefix(kind)?.parse().ok());
+        median(&times.collect::<Vec<f64>>()).map_or(f64::NAN, |hundredths| hundredths / 20.0)
+    });
+    Latency {
+        without_ms,
+        with_ms,
+        ratio: with_ms / without_ms,
+    }
+}
+
+pub fn run(options: &Options) -> Result<Report> {
+    let cluster = HostedCluster::build(1)?;
+    cluster.run(async || {
+        cluster.found().await?;
+        measure(&cluster, options.size_mb).await
+    })
+}
+
+async fn measure(cluster: &HostedCluster, size_mb: u64) -> Result<Report> {
+    let type_in = async |text: &str| script(cluster, 0, &format!("{WRITES}{UNPACK}{text}")).await;
+    let mut request = micro("db", "")?;
+    let disk = |(name, size_mb): (&str, u64)| Disk {
+        name: name.to_owned(),
+        size_mb,
+        ..pool_disk("default", name)
+    };
+    request.disks = [("data", size_mb), ("log", 256)].map(disk).into();
+    request.set_ha(HaPolicy::Off);
+    let id = cluster.client(0)?.running(request).await?.id;
+    type_in(&format!(
+        "plasmavmc vm stop db --force; head -c {size_mb}M /dev/urandom >data; qemu-img convert -n -t none data -O qcow2 $POOL/data.{id}
+         rm data; plasmavmc vm start db --wait=agent; plasmavmc backup target add nas $LAB/repository >key"
+    ))
+    .await?;
+    let full = run_of(&type_in("plasmavmc backup create db -o json").await?)?;
+    let change = async |piece_kb: u64| {
+        let (count, block) = (
+            size_mb * 1024 / 100 / piece_kb,
+            format!("bs={piece_kb}k count=1 oflag=direct conv=notrunc"),
+        );
+        let changes = format!(
+            "guest db 'for i in $(seq {count}); do dd if=/dev/urandom of=/dev/vda {block} seek=$((i * 100 - 1)) 2>/dev/null; done'"
+        );
+        run_of(
+            &type_in(&format!(
+                "plasmavmc -q backup create db; {changes}; plasmavmc backup create db -o json"
+            ))
+            .await?,
+        )
+    };
+    let (incremental, scattered) = (change(1024).await?, change(64).await?);
+    let began = Instant::now();
+    type_in("plasmavmc backup restore db --as copy").await?;
+    let restore_seconds = began.elapsed().as_secs_f64();
+    type_in(&format!(
+        "export RESTIC_REPOSITORY=$LAB/repository RESTIC_PASSWORD_FILE=$LAB/key; restic --no-cache check --read-data
+         hash() {{ qemu-img convert -U $1 -O raw hashed; sha256sum <hashed; rm hashed; }}
+         original=$(hash $POOL/data.{id}); unpack latest data data.raw; [[ $(sha256sum <data.raw) == $original ]]; rm data.raw
+         [[ $(hash $(ls $POOL/data.* | grep -v {id})) == $original ]]; plasmavmc vm start copy --wait=agent"
+    ))
+    .await?;
+    let elsewhere = format!(
+        "plasmavmc vm delete copy --force; rm -r repository; mkdir far; mount -t tmpfs -o size={}M far far",
+        2 * size_mb
+    );
+    let latency = latency_of(&type_in(&format!("{elsewhere}; to=far; {IN_TURN} umount far")).await?);
+    let latency_on_one_disk = latency_of(&type_in(&format!("to=near; {IN_TURN}")).await?);
+    Ok(Report {
+        full,
+        incremental,
+        scattered,
+        latency,
+        latency_on_one_disk,
+        restore_seconds,
+        verified: true,
+    })
+}

@@ -1,0 +1,369 @@
+//! `torture layers`: a fault in the middle of each snapshot, merge, revert, backup, restore and migration. Every snapshot
+//! and backup must be a moment that the guest has lived through, and it may lose writes only by going back to one.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use plasmavmc_proto::api::Vm;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
+use rustix::process::Signal;
+use serde::Serialize;
+use serde_json::Value;
+
+use super::{DISKS, UNPACK, content_of, moment_of, pairing, script};
+use crate::failover::guests::KEEPS_RESTARTING;
+use crate::failover::{Sampler, Striker, signal};
+use crate::lab::cluster::{HostedCluster, until};
+use crate::replicas::faults::Fault as CopiesFault;
+use crate::replicas::{Journal, PROTECTED_WITHIN, daemons, hosts_of, until_protected};
+
+const HOSTS: usize = 3;
+const VM: &str = "pair";
+const SERVER: &str = "plasmavmc-server";
+/// Then the next step is to delete one.
+const MOST_SNAPSHOTS: usize = 4;
+const RESTIC: &str = "export RESTIC_REPOSITORY=$LAB/repository RESTIC_PASSWORD_FILE=$LAB/key\n";
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct Options {
+    /// Number of faults
+    #[arg(long, default_value_t = 300)]
+    pub faults: u32,
+    /// The same seed gives the same order of steps and faults, as long as they end alike
+    #[arg(long, default_value_t = 1)]
+    pub seed: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Step {
+    Snapshot,
+    Merge,
+    Revert,
+    Backup,
+    Restore,
+    Migrate,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Fault {
+    OwnerServerKilled,
+    ReplicaServerKilled,
+    /// The process that writes or reads the repository, and the programs that read or write the disks for it.
+    WorkersKilled,
+    OfCopies(CopiesFault),
+}
+
+/// What is quickly over comes more often.
+const FAULTS: [(Fault, u32); 14] = [
+    (Fault::OwnerServerKilled, 12),
+    (Fault::ReplicaServerKilled, 3),
+    (Fault::WorkersKilled, 3),
+    (Fault::OfCopies(CopiesFault::QemuKilled), 4),
+    (Fault::OfCopies(CopiesFault::DaemonKilled), 3),
+    (Fault::OfCopies(CopiesFault::OwnerPowerCut), 3),
+    (Fault::OfCopies(CopiesFault::ReplicaPowerCut), 1),
+    (Fault::OfCopies(CopiesFault::BothPowerCut), 1),
+    (Fault::OfCopies(CopiesFault::DaemonStopped), 1),
+    (Fault::OfCopies(CopiesFault::LinkCut), 1),
+    (Fault::OfCopies(CopiesFault::SlowLink), 1),
+    (Fault::OfCopies(CopiesFault::ReplicaDiskHangs), 1),
+    (Fault::OfCopies(CopiesFault::ReplicaDiskFull), 1),
+    (Fault::OfCopies(CopiesFault::OfAnyHost), 1),
+];
+
+/// The result, as one JSON object.
+#[derive(Debug, Default, Serialize)]
+pub struct Report {
+    pub faults: u32,
+    /// Snapshots and backups that were made.
+    pub points: usize,
+    /// How often one was read: a snapshot after every fault, on every host that has it.
+    pub readings: u32,
+    pub torn_points: u32,
+    /// How often the guest has booted from a snapshot or a backup.
+    pub restored: u32,
+    pub lost_writes: u64,
+    pub acked: u64,
+    /// Except during migrations, which have two processes: `torture migrate` checks those.
+    pub double_runs: usize,
+    /// How often each step was begun, and how often its command has succeeded.
+    pub steps: BTreeMap<Step, (u32, u32)>,
+    pub kinds: BTreeMap<String, u32>,
+    pub problems: Vec<String>,
+    pub seconds: f64,
+}
+
+impl Report {
+    pub fn is_success(&self) -> bool {
+        (self.torn_points, self.lost_writes, self.double_runs) == (0, 0, 0) && self.problems.is_empty()
+    }
+}
+
+pub fn run(options: &Options) -> Result<Report> {
+    let began = Instant::now();
+    let cluster = HostedCluster::build_with_volatile_pools(HOSTS)?;
+    let mut report = cluster.run(async || {
+        cluster.form().await?;
+        rage(&cluster, options).await
+    })?;
+    report.seconds = began.elapsed().as_secs_f64();
+    Ok(report)
+}
+
+struct Torture<'a> {
+    cluster: &'a HostedCluster,
+    striker: Striker<'a>,
+    vm: Vm,
+    journal: Journal,
+    /// The moments of the snapshots and backups that exist, by name or id.
+    snapshots: BTreeMap<String, u64>,
+    backups: BTreeMap<String, u64>,
+    report: Report,
+}
+
+async fn rage(cluster: &HostedCluster, options: &Options) -> Result<Report> {
+    let mut request = pairing(VM, "default", 2)?;
+    request.restart = Some(KEEPS_RESTARTING);
+    let vm = cluster.client(0)?.running(request).await?;
+    script(cluster, 0, "plasmavmc backup target add nas $LAB/repository >key").await?;
+    let mut torture = Torture {
+        cluster,
+        striker: Striker {
+            cluster,
+            random: StdRng::seed_from_u64(options.seed),
+            tally: BTreeMap::new(),
+        },
+        journal: Journal::of(cluster, &vm.id),
+        vm,
+        snapshots: BTreeMap::new(),
+        backups: BTreeMap::new(),
+        report: Report::default(),
+    };
+    torture.settle().await?;
+    while torture.report.faults < options.faults && torture.report.is_success() {
+        if let Err(error) = torture.round().await {
+            torture
+                .report
+                .problems
+                .push(format!("number {}: {error:#}", torture.report.faults));
+        }
+    }
+    let checked = script(
+        cluster,
+        0,
+        &format!("{RESTIC}restic --no-cache --no-lock check --read-data"),
+    )
+    .await;
+    let (said, mut report) = (torture.journal.said(), torture.report);
+    report.problems.extend(checked.err().map(|error| format!("{error:#}")));
+    report.problems.extend(said.faults);
+    report.acked = said.acked;
+    if !report.is_success() {
+        eprintln!("{}", cluster.last_words_of(60));
+    }
+    Ok(report)
+}
+
+impl Torture<'_> {
+    /// The next step, its command, and the moment that it takes the guest back to.
+    fn choose(&mut self) -> (Step, String, Option<u64>) {
+        let random = &mut self.striker.random;
+        let mut any = |points: &BTreeMap<String, u64>| {
+            let all: Vec<(String, u64)> = points.clone().into_iter().collect();
+            all.choose(random).cloned()
+        };
+        let (snapshot, backup) = (any(&self.snapshots), any(&self.backups));
+        let is_full = self.snapshots.len() >= MOST_SNAPSHOTS;
+        match (if is_full { 0 } else { random.random_range(0..15) }, snapshot, backup) {
+            (0..2, Some((name, _)), _) => (Step::Merge, format!("vm snapshot delete {VM} {name}"), None),
+            (2..4, Some((name, moment)), _) => (Step::Revert, format!("vm snapshot revert {VM} {name}"), Some(moment)),
+            (4 | 14, _, Some((id, moment))) => (
+                Step::Restore,
+                format!("backup restore {VM} --backup {id}"),
+                Some(moment),
+            ),
+            (5, ..) => (Step::Migrate, format!("vm migrate {VM}"), None),
+            (6..9, ..) => (Step::Backup, format!("backup create {VM}"), None),
+            _ => (
+                Step::Snapshot,
+                format!("vm snapshot create {VM} s{}", self.report.faults),
+                None,
+            ),
+        }
+    }
+
+    async fn round(&mut self) -> Result<()> {
+        let (cluster, began, before) = (self.cluster, Instant::now(), self.journal.said());
+        let (step, line, back_to) = self.choose();
+        let sampler = (step != Step::Migrate).then(|| Sampler::start(cluster.lab().directory()));
+        let (fault, _) = *FAULTS.choose_weighted(&mut self.striker.random, |(_, weight)| *weight)?;
+        let lasts_ms = match step {
+            Step::Snapshot | Step::Merge => 700,
+            Step::Revert => 1000,
+            Step::Backup | Step::Migrate => 2000,
+            Step::Restore => 4500,
+        };
+        let after = Duration::from_millis(self.striker.random.random_range(0..lasts_ms));
+        let (owner, replica) = hosts_of(cluster, &self.vm)?;
+        let third = (0..HOSTS)
+            .find(|host| ![owner, replica].contains(host))
+            .context("a third host")?;
+        self.report.faults += 1;
+        eprintln!(
+            "{}: {line}, and {fault:?} after {after:?}, on {}",
+            self.report.faults, self.vm.host
+        );
+        let (command, typed) = (format!("timeout 100 plasmavmc {line}"), self.journal.said().newest);
+        let strikes = async {
+            tokio::time::sleep(after).await;
+            strike(&mut self.striker, fault, &self.vm, (owner, replica)).await
+        };
+        let (ended, struck) = tokio::join!(script(cluster, third, &command), strikes);
+        struck?;
+        let counts = self.report.steps.entry(step).or_default();
+        *counts = (counts.0 + 1, counts.1 + u32::from(ended.is_ok()));
+        *self.report.kinds.entry(format!("{fault:?}")).or_default() += 1;
+        self.settle().await?;
+        self.report.double_runs += sampler.map_or(0, |sampler| sampler.doubles().len());
+        let said = self.journal.said();
+        match (&said.setbacks[before.setbacks.len()..], back_to) {
+            ([], _) => ensure!(
+                back_to.is_none_or(|moment| ended.is_err() || moment >= typed),
+                "{line} has done nothing"
+            ),
+            ([found], Some(moment)) if *found == moment => self.report.restored += 1,
+            _ => self.report.lost_writes += said.lost - before.lost,
+        }
+        let known = self.report.points;
+        self.read_points(typed..=said.newest + 1).await?;
+        let makes_one = matches!(step, Step::Snapshot | Step::Backup) && ended.is_ok();
+        ensure!(!makes_one || self.report.points > known, "{line} has left nothing");
+        let outcome = ended.map_or_else(
+            |error| error.to_string().lines().rev().take(2).collect(),
+            |_| "done".to_owned(),
+        );
+        eprintln!("  after {:.1} s: {outcome}", began.elapsed().as_secs_f64());
+        Ok(())
+    }
+
+    /// Waits until no job is open, the guest writes, and it is protected.
+    async fn settle(&mut self) -> Result<()> {
+        for host in 0..HOSTS {
+            self.cluster.until_whole(host, HOSTS).await?;
+        }
+        let client = self.cluster.client_within(0, Duration::from_secs(60))?;
+        let is_quiet = async || match client.open_operations().await {
+            Ok(open) if open.is_empty() => Ok(()),
+            open => Err(format!("{open:?}")),
+        };
+        until("all jobs to end", PROTECTED_WITHIN, is_quiet).await?;
+        self.journal.writes().await?;
+        self.vm = until_protected(&client, &self.vm.id).await?;
+        self.journal.writes().await.map(drop)
+    }
+
+    /// Reads all snapshots, and the backups that are new. New ones have to be from `window`; others must not change.
+    async fn read_points(&mut self, window: RangeInclusive<u64>) -> Result<()> {
+        let (cluster, id) = (self.cluster, self.vm.id.clone());
+        let mut read = Vec::new();
+        let stored = script(
+            cluster,
+            0,
+            &format!("plasmavmc kv get /vms/{id}/points -o json || true"),
+        )
+        .await?;
+        let stored: Value = stored
+            .find('{')
+            .and_then(|start| serde_json::from_str(&stored[start..]).ok())
+            .unwrap_or_default();
+        let mut snapshots = BTreeMap::new();
+        for snapshot in stored["value"]["snapshots"].as_array().into_iter().flatten() {
+            let (name, tag) = (
+                snapshot["name"].as_str().context("a name")?,
+                snapshot["job"].as_str().context("a job")?,
+            );
+            let moments = moments_of(cluster, &id, &tag.replace('-', ""), snapshot["on_replicas"] == true).await?;
+            let known = self.snapshots.get(name).copied();
+            let first = known.or(moments.first().copied().flatten());
+            self.report.points += usize::from(known.is_none());
+            snapshots.insert(name.to_owned(), first.unwrap_or_default());
+            let is_right = |moment: u64| Some(moment) == first && (known.is_some() || window.contains(&moment));
+            read.extend(
+                moments
+                    .iter()
+                    .map(|moment| (name.to_owned(), *moment, moment.is_some_and(is_right))),
+            );
+        }
+        self.snapshots = snapshots;
+        let lab = cluster.lab().directory();
+        for file in std::fs::read_dir(lab.join("repository/snapshots"))? {
+            let name = file?.file_name().to_string_lossy().into_owned();
+            if self.backups.contains_key(&name) || name.contains("tmp") {
+                continue;
+            }
+            script(
+                cluster,
+                0,
+                &format!("{RESTIC}{UNPACK}unpack {name} a a.raw; unpack {name} b b.raw"),
+            )
+            .await?;
+            let moment = moment_of(&[std::fs::read(lab.join("a.raw"))?, std::fs::read(lab.join("b.raw"))?]);
+            self.report.points += 1;
+            self.backups.insert(name.clone(), moment.unwrap_or_default());
+            read.push((name, moment, moment.is_some_and(|moment| window.contains(&moment))));
+        }
+        self.report.readings += u32::try_from(read.len())?;
+        for (name, moment, _) in read.into_iter().filter(|(.., is_right)| !is_right) {
+            self.report.torn_points += 1;
+            self.report
+                .problems
+                .push(format!("{name} has {moment:?}; the guest was at {window:?}"));
+        }
+        Ok(())
+    }
+}
+
+/// The moment of a snapshot on each host that has it.
+async fn moments_of(cluster: &HostedCluster, vm: &str, tag: &str, on_replicas: bool) -> Result<Vec<Option<u64>>> {
+    let tags = [Some(tag.to_owned()), on_replicas.then(|| format!("{tag}r"))];
+    let mut moments = Vec::new();
+    for (host, tag) in (0..HOSTS).flat_map(|host| tags.iter().flatten().map(move |tag| (host, tag))) {
+        let files = DISKS.map(|disk| cluster.own_pool(host).join(format!("{disk}.{vm}.layer-{tag}")));
+        // A merge may rename a layer below, or a host may remove a copy that is no longer needed.
+        let read = until("a snapshot to be read", Duration::from_secs(20), async || {
+            if !files.iter().all(|file| file.exists()) {
+                return Ok(None);
+            }
+            let [first, second] = files.each_ref().map(|file| content_of(file, cluster.lab().directory()));
+            Ok::<_, anyhow::Error>(Some(moment_of(&[first?, second?])))
+        });
+        moments.extend(read.await?);
+    }
+    Ok(moments)
+}
+
+async fn strike(striker: &mut Striker<'_>, fault: Fault, vm: &Vm, (owner, replica): (usize, usize)) -> Result<()> {
+    match fault {
+        Fault::OwnerServerKilled => striker.kill(owner, &[SERVER], Duration::ZERO).await,
+        Fault::ReplicaServerKilled => striker.kill(replica, &[SERVER], Duration::ZERO).await,
+        Fault::WorkersKilled => {
+            let is_worker = |pid: &u32| {
+                std::fs::read_to_string(format!("/proc/{pid}/cmdline"))
+                    .is_ok_and(|line| line.ends_with("plasmavmc-backup\0worker\0"))
+            };
+            let workers = striker.cluster.lab()[owner].processes().into_iter().filter(is_worker);
+            let all: Vec<u32> = workers.chain(daemons(striker.cluster, owner)).collect();
+            if let Some(pid) = all.choose(&mut striker.random) {
+                // It may have ended by itself.
+                let _ = signal(*pid, Signal::KILL);
+            }
+            Ok(())
+        }
+        Fault::OfCopies(fault) => striker.strike_copies(fault, vm).await,
+    }
+}

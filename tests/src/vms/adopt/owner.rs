@@ -1,0 +1,52 @@
+//! The process that gets killed: it starts a VM, lets it run, and stops it, at an even pace.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use plasmavmc_types::AgentPolicy;
+
+use super::At;
+use crate::lab::machine::{Place, paused};
+
+/// The last step of an owner that waits to be killed before its VM has executed anything.
+pub const HOLD: &str = "hold";
+/// A guest without an operating system ignores the power button, so a graceful stop lasts until its deadline.
+const STOP: Duration = Duration::from_millis(300);
+
+pub async fn run(at: &At) -> Result<()> {
+    let place = Place::at(&at.dir).await?;
+    let spec = paused("victim")?.edit(|fields| fields.agent = AgentPolicy::None)?;
+    // Prints each step before it begins: if this process hangs, the last line shows where.
+    let step = |name: &str| println!("{name}");
+    step("launch");
+    let machine = place.launch(spec).await?;
+    if super::holds(at.script) {
+        step(HOLD);
+        return std::future::pending().await;
+    }
+    step("cont");
+    machine.cont().await?;
+    match at.script % 3 {
+        0 => {
+            step("stop");
+            // The guard or this process may end first.
+            let _ = machine.stop(STOP).await;
+        }
+        1 => {
+            step("pause");
+            machine.pause().await?;
+            step("resume");
+            machine.resume().await?;
+            step("wait");
+            tokio::time::sleep(STOP).await;
+        }
+        _ => {
+            step("kill");
+            machine.kill().await?;
+        }
+    }
+    step("close");
+    machine.close().await;
+    step("end");
+    Ok(())
+}

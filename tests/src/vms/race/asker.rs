@@ -1,0 +1,204 @@
+//! One client of the race: it calls random nodes, repeats calls without a response, and records the answers.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail};
+use plasmavmc_proto::api::{Operation, operation};
+use rand::RngExt;
+use rand::rngs::StdRng;
+use tonic::{Code, Status};
+
+use super::history::Event;
+use crate::lab::cluster::client::has_ended;
+use crate::lab::cluster::{Client, code_and_reason, until};
+
+/// Long enough for elections and slow machines.
+const PATIENCE: Duration = Duration::from_secs(120);
+const AGAIN_AFTER: Duration = Duration::from_millis(10);
+/// The probability that a client cancels a call and repeats it elsewhere. The first call may have been executed, may
+/// still run, or may never have arrived.
+const HUNG_UP: f64 = 0.1;
+const HANGS_UP_WITHIN_US: std::ops::Range<u64> = 100..30_000;
+/// The probability that an answered call is repeated.
+const REPEATED: f64 = 0.05;
+
+pub struct Asker {
+    pub number: u64,
+    pub random: StdRng,
+    pub calls: u64,
+    pub retries: u64,
+    pub answers: BTreeMap<String, u64>,
+    pub slowest: Duration,
+    clients: Vec<Client>,
+    begun: Instant,
+    events: Vec<Event>,
+    /// Ids of the shared VMs, newest last.
+    pub known: Vec<String>,
+}
+
+/// A refusal: code and reason.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Refusal {
+    pub code: Code,
+    pub reason: String,
+    pub text: String,
+}
+
+impl From<&Status> for Refusal {
+    fn from(status: &Status) -> Self {
+        let (code, reason) = code_and_reason(status);
+        Self {
+            code,
+            reason,
+            text: status.message().to_owned(),
+        }
+    }
+}
+
+/// An answer, with the times of the call and of the answer.
+pub struct Answered<T> {
+    pub call_ns: u64,
+    pub return_ns: u64,
+    pub answer: Result<T, Refusal>,
+}
+
+impl Asker {
+    pub fn new(number: u64, clients: Vec<Client>, random: StdRng, begun: Instant) -> Self {
+        Self {
+            number,
+            random,
+            calls: 0,
+            retries: 0,
+            answers: BTreeMap::new(),
+            slowest: Duration::ZERO,
+            clients,
+            begun,
+            events: Vec::new(),
+            known: Vec::new(),
+        }
+    }
+
+    /// A unique request id.
+    pub fn request_id(&self) -> String {
+        format!("race-{}-{}", self.number, self.calls)
+    }
+
+    pub fn record(&mut self, event: Event) {
+        self.events.push(event);
+    }
+
+    pub fn into_events(self) -> Vec<Event> {
+        self.events
+    }
+
+    /// Repeats the call until there is an answer. `is_idempotent`: the request has an id, or changes nothing.
+    pub async fn ask<T: PartialEq + std::fmt::Debug>(
+        &mut self,
+        what: &str,
+        mut call: impl AsyncFnMut(Client) -> Result<T, Status>,
+    ) -> Result<Answered<T>> {
+        self.calls += 1;
+        let call_ns = self.now();
+        let begun = Instant::now();
+        loop {
+            let node = self.random.random_range(0..self.clients.len());
+            let asked = call(self.clients[node].clone());
+            let answer = if self.random.random_bool(HUNG_UP) {
+                let patience = Duration::from_micros(self.random.random_range(HANGS_UP_WITHIN_US));
+                let answer = tokio::time::timeout(patience, asked).await;
+                answer.unwrap_or_else(|_| Err(Status::cancelled("the client hung up")))
+            } else {
+                asked.await
+            };
+            match answer {
+                Err(status) if is_no_answer(&status) => {
+                    if begun.elapsed() > PATIENCE {
+                        bail!("{what}: no answer within {PATIENCE:?}: {status}");
+                    }
+                    self.retries += 1;
+                    tokio::time::sleep(AGAIN_AFTER).await;
+                }
+                answer => {
+                    self.slowest = self.slowest.max(begun.elapsed());
+                    let answer = answer.map_err(|status| Refusal::from(&status));
+                    let told = answer.as_ref().map_or_else(
+                        |refusal| format!("{:?} {}", refusal.code, refusal.reason),
+                        |_| "ok".to_owned(),
+                    );
+                    *self.answers.entry(format!("{what}: {told}")).or_default() += 1;
+                    return Ok(Answered {
+                        call_ns,
+                        return_ns: self.now(),
+                        answer,
+                    });
+                }
+            }
+        }
+    }
+
+    /// Makes a call with a request id, and sometimes repeats it: both answers must be about the same object.
+    pub async fn ask_once<T: PartialEq + std::fmt::Debug>(
+        &mut self,
+        what: &str,
+        mut call: impl AsyncFnMut(Client) -> Result<T, Status>,
+        identity: impl Fn(&T) -> String,
+    ) -> Result<Answered<T>> {
+        let first = self.ask(what, &mut call).await?;
+        if self.random.random_bool(REPEATED)
+            && let Ok(answer) = &first.answer
+        {
+            let again = self.ask(&format!("{what} again"), &mut call).await?;
+            match &again.answer {
+                Ok(again) if identity(again) == identity(answer) => {}
+                other => bail!("{what}: repeated under its id, answered {other:?} after {answer:?}"),
+            }
+        }
+        Ok(first)
+    }
+
+    /// Waits until an operation ends whose call returned earlier. `Err` contains the reason of its failure.
+    pub async fn end_of(&mut self, operation: Operation) -> Result<Result<(), Refusal>> {
+        let mut ended = operation;
+        if !has_ended(&ended) {
+            let client = self.clients[0].clone();
+            let id = ended.id.clone();
+            ended = until(&format!("operation {id} to end"), PATIENCE, async || {
+                let operation = client.operation(&id).await.map_err(|status| status.to_string())?;
+                if has_ended(&operation) {
+                    Ok(operation)
+                } else {
+                    Err(format!("{operation:?}"))
+                }
+            })
+            .await?;
+        }
+        if ended.state() == operation::State::Done {
+            return Ok(Ok(()));
+        }
+        let error = ended.error.clone().unwrap_or_default();
+        let code = Code::from(i32::try_from(error.code)?);
+        *self
+            .answers
+            .entry(format!("{} ended: {code:?} {}", ended.kind, error.reason))
+            .or_default() += 1;
+        Ok(Err(Refusal {
+            code,
+            reason: error.reason,
+            text: error.message,
+        }))
+    }
+
+    /// Time since the start of the race.
+    pub fn now(&self) -> u64 {
+        u64::try_from(self.begun.elapsed().as_nanos()).unwrap_or(u64::MAX)
+    }
+}
+
+/// Errors that do not show whether the call was executed.
+fn is_no_answer(status: &Status) -> bool {
+    matches!(
+        status.code(),
+        Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown
+    )
+}

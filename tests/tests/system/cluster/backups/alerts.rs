@@ -1,0 +1,128 @@
+//! However a backup plan breaks, an alert reaches the receiver. The cases run side by side, each with a VM, a target and a plan.
+
+mod slow {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use anyhow::{Result, ensure};
+    use parking_lot::Mutex;
+    use plasmavmc_tests::lab::cluster::{HostedCluster, until};
+    use plasmavmc_tests::snapshots::script;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+
+    use crate::cluster::snapshots::with;
+
+    /// A plan with an interval of a minute is overdue after two.
+    const ALERT_TIMEOUT: Duration = Duration::from_secs(240);
+
+    /// The name, what breaks it, and what the alert says. The first three once stopped backups by themselves. They no longer do,
+    /// so their targets go away as well.
+    const CASES: [(&str, &str, &str); 11] = [
+        (
+            "temporary",
+            "id=$(plasmavmc vm create stuck --memory 64M --vcpus 1 --agent none --protected --stopped -q)
+             plasmavmc vm update stuck --label backup-test=$id; backs_up_again $vm; mv $vm $vm.away",
+            "VM temporary to temporary is overdue",
+        ),
+        (
+            "second",
+            "plasmavmc backup plan set a-$vm --target $vm --vm $vm --no-test; soon says a-$vm plasmavmc backup list $vm --target $vm
+             backs_up_again $vm; mv $vm $vm.away",
+            "The last backup of plan second was",
+        ),
+        (
+            "renamed",
+            "plasmavmc vm update $vm --set name=new-name; backs_up_again $vm; mv $vm $vm.away",
+            "VM new-name to renamed is overdue",
+        ),
+        ("full", "! cat /dev/zero >$vm/filler", "VM full to full is overdue"),
+        ("read-only", "soon mount -o remount,ro $vm", "VM read-only to read-only is overdue"),
+        ("hangs", "mkfifo $vm/index/$(printf %064d 0); rm $vm/config; mkfifo $vm/config", "VM hangs to hangs is overdue"),
+        ("key", "rm $vm/keys/*", "VM key to key is overdue"),
+        ("volume", "rm $POOL/$vm-*", "VM volume to volume is overdue"),
+        (
+            "raw",
+            "plasmavmc vm update $vm --disk pool=default,size=8M,format=raw,name=more; plasmavmc vm start $vm",
+            "VM raw to raw is overdue",
+        ),
+        ("label", "plasmavmc vm update $vm --label plan=none", "backup plan label matches no VM"),
+        ("dead", "", "VM dead to dead is overdue"),
+    ];
+
+    const PREPARE: &str = r#"
+    new() {
+        vm=$1; mkdir $vm; [[ $vm != @(full|read-only) ]] || mount -t tmpfs -o size=8M $vm $vm
+        plasmavmc vm create $vm --host $2 --memory 64M --vcpus 1 --agent none --copies 1 --label plan=$vm --disk pool=default,size=8M
+        plasmavmc vm stop $vm --force
+        plasmavmc backup target add $vm $LAB/$vm >$vm.key; plasmavmc backup target confirm $vm <$vm.key
+        [[ $vm == label ]] && which="--label plan=$vm" || which="--vm $vm"
+        plasmavmc backup plan set $vm --target $vm $which --every 1m --at-once 4 --no-test
+        soon bash -c "ls $vm/snapshots | grep -q ."
+    }
+    "#;
+
+    const BREAK: &str = r#"
+    backs_up_again() { touch $1.now; soon bash -c "find $1/snapshots -type f -newer $1.now | grep -q ."; }
+    "#;
+
+    /// Answers every request, and keeps its text.
+    async fn receive(listener: TcpListener, received: Arc<Mutex<String>>) -> Result<()> {
+        loop {
+            let (mut stream, _) = listener.accept().await?;
+            let mut request = Vec::new();
+            while !request.ends_with(b"}") && stream.read_buf(&mut request).await? > 0 {}
+            received.lock().push_str(&String::from_utf8_lossy(&request));
+            stream
+                .write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\nconnection: close\r\n\r\n")
+                .await?;
+        }
+    }
+
+    #[test]
+    fn however_a_plan_breaks_an_alert_reaches_the_receiver() {
+        with(HostedCluster::build(3), async |cluster| {
+            let address = cluster.lab()[0].address();
+            let listener = cluster.lab()[0].on_network(|| std::net::TcpListener::bind((address, 0)))??;
+            listener.set_nonblocking(true)?;
+            let (url, received) = (format!("http://{}/", listener.local_addr()?), Arc::default());
+            let receiver = tokio::spawn(receive(TcpListener::from_std(listener)?, Arc::clone(&received)));
+            let host_of = |case: &str| cluster.name(if case == "dead" { 2 } else { 0 });
+            let all: String = CASES
+                .map(|(case, ..)| format!("new {case} {}\n", host_of(case)))
+                .concat();
+            script(cluster, 0, &format!("plasmavmc alert webhook {url}\n{PREPARE}{all}")).await?;
+            ensure!(
+                !received.lock().contains("backup"),
+                "a false alert: {}",
+                received.lock()
+            );
+
+            let all = CASES
+                .map(|(case, breaks, _)| format!("(vm={case}\n{breaks}\n) & jobs+=($!)\n"))
+                .concat();
+            cluster.lab()[2].power_cut()?;
+            script(
+                cluster,
+                0,
+                &format!("{BREAK}{all}for job in ${{jobs[@]}}; do wait $job; done"),
+            )
+            .await?;
+            until("all alerts", ALERT_TIMEOUT, async || {
+                let received = received.lock();
+                let missing: Vec<_> = CASES
+                    .iter()
+                    .filter(|(.., alert)| !received.contains(alert))
+                    .map(|case| case.0)
+                    .collect();
+                missing
+                    .is_empty()
+                    .then_some(())
+                    .ok_or_else(|| format!("none for {missing:?} in {received}"))
+            })
+            .await?;
+            receiver.abort();
+            Ok(())
+        });
+    }
+}

@@ -1,0 +1,125 @@
+//! Hanging storage delays only the VMs on it.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use futures::future::try_join_all;
+use plasmavmc_proto::api::Vm;
+use plasmavmc_proto::api::vm::State;
+use plasmavmc_tests::failover::guests::counting;
+use plasmavmc_tests::lab::cluster::{HostedCluster, bare, measured};
+use plasmavmc_tests::lab::hosts::DiskPlan;
+
+use crate::cluster::{SOON, done};
+
+/// More than a host starts at the same time.
+const ON_THE_POOL: usize = 12;
+
+#[test]
+fn vms_elsewhere_start_at_once_and_those_on_it_when_it_answers() {
+    let cluster = HostedCluster::build_with_pool(1, DiskPlan::Directory).unwrap();
+    let outcome = cluster.run(async || {
+        cluster.form().await?;
+        let client = cluster.client(0)?;
+        let on_the_pool = |number: usize| {
+            let mut request = bare(&format!("nas{number}"));
+            request.disks = counting(&request.name)?.disks;
+            request.powered_off = true;
+            Ok(request)
+        };
+        let requests = (0..ON_THE_POOL).map(on_the_pool).collect::<Result<Vec<_>>>()?;
+        let vms = try_join_all(requests.into_iter().map(|request| client.create(request))).await?;
+
+        let hang = cluster.hang_pool(0)?;
+        let hung = Instant::now();
+        let starts = vms.iter().map(|vm| async {
+            let client = cluster.client(0)?;
+            done(&client.start(&vm.id).await?)
+        });
+        let starts = try_join_all(starts);
+        let meanwhile = async {
+            for vm in &vms {
+                client.until_state(&vm.id, State::Starting, SOON).await?;
+            }
+            let begun = Instant::now();
+            client.running(bare("router")).await?;
+            measured("a VM starts while the storage of others hangs", begun);
+            ensure!(begun.elapsed() < Duration::from_secs(5), "it was held up");
+            for vm in &vms {
+                let waits = |vm: &Vm| {
+                    vm.state() == State::Starting && vm.reason.contains("pool shared has not responded since")
+                };
+                client.until_vm(&vm.id, "it to wait for its pool", SOON, waits).await?;
+            }
+            drop(hang);
+            Ok(())
+        };
+        tokio::try_join!(starts, meanwhile)?;
+        for vm in &vms {
+            client.until_state(&vm.id, State::Running, SOON).await?;
+        }
+        measured("all storage answers, and all VMs run", hung);
+        Ok(())
+    });
+    if let Err(error) = outcome {
+        panic!("{error:?}");
+    }
+}
+
+mod slow {
+    use plasmavmc_proto::api::Affinity;
+    use plasmavmc_tests::failover::{leader, leased_on, movable, until_elsewhere};
+    use plasmavmc_tests::snapshots::script;
+
+    use super::*;
+    use crate::cluster::snapshots::with;
+
+    /// A program that the server starts inherits its open files, and closes them when it begins. On NFS that waits for the
+    /// file server, and so it does here: with forwarded locks, every close is a call to bindfs.
+    #[test]
+    fn a_leader_whose_programs_hang_with_a_file_server_keeps_its_lease_and_fails_others_over() {
+        with(
+            HostedCluster::build_with_pool(3, DiskPlan::Directory),
+            async |cluster| {
+                let leads = leader(cluster, 0).await?;
+                let (dies, asked) = ((leads + 1) % 3, (leads + 2) % 3);
+                let client = cluster.client(asked)?;
+                let stays = leased_on(cluster, leads, movable("stays")).await?;
+                let mut moves = movable("moves");
+                moves.affinity.get_or_insert_default().apart_from = vec![stays.id.clone()];
+                let moves = leased_on(cluster, dies, moves).await?;
+                let hang = format!(
+                    "nas={}; bindfs --multithreaded --enable-lock-forwarding $nas $nas
+                 is_open() {{ stat -Lc %d /proc/$(pgrep -of $SERVER)/fd/* 2>/dev/null | grep -qx $(stat -c %d $nas); }}
+                 soon is_open; kill -STOP $(pgrep -x bindfs)",
+                    cluster.shared_pool()?.display()
+                );
+                script(cluster, leads, &hang).await?;
+
+                // More than the server has threads.
+                let mut hanging = Vec::new();
+                for number in 0..8 {
+                    let mut request = bare(&format!("late{number}"));
+                    request.wait = false;
+                    request.affinity = Some(Affinity {
+                        hosts: vec![cluster.name(leads)],
+                        ..Affinity::default()
+                    });
+                    hanging.push(client.create(request).await?);
+                }
+                client.until_state(&hanging[0].id, State::Starting, SOON).await?;
+                cluster.lab()[dies].power_cut()?;
+                until_elsewhere(cluster, asked, &moves, SOON).await?;
+                let (still, late) = (client.get(&stays.id).await?, client.get(&hanging[0].id).await?);
+                ensure!(still.state() == State::Running && still.pid == stays.pid, "{still:?}");
+                ensure!(late.state() == State::Starting, "nothing has hung: {late:?}");
+
+                script(cluster, leads, "kill -CONT $(pgrep -x bindfs)").await?;
+                for vm in &hanging {
+                    client.until_state(&vm.id, State::Running, SOON).await?;
+                }
+                Ok(())
+            },
+        );
+    }
+}

@@ -1,0 +1,7 @@
+//! Networks, addresses and port forwarding.
+
+pub mod bridge;
+pub mod exposed;
+pub mod lan;
+pub mod private_network;
+pub mod setup_bridge;

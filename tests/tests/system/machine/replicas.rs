@@ -1,0 +1,325 @@
+//! Disks with a replica on another host, which is a directory here. The programs, the network and the encryption are
+//! real.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use plasmavmc_kvm::argv::{Medium, Placed, PlacedImage};
+use plasmavmc_kvm::images::QemuImg;
+use plasmavmc_kvm::machine::{Machine, launch};
+use plasmavmc_kvm::replicas::{Copies, Replica, ReplicaKey, ReplicaName};
+use plasmavmc_storage::replicas;
+use plasmavmc_storage::replicas::{Opening, StorageDaemon, digests, opened};
+use plasmavmc_tests::lab::machine::{Place, disk, has_booted, micro};
+use plasmavmc_types::{BackingImage, Disk, DiskFormat, DiskLocation, VmId};
+use rustix::process::{Pid, Signal, kill_process};
+use uuid::Uuid;
+
+use super::{SOON, at_a_place, exec};
+
+const SIZE_MB: u64 = 64;
+/// Each disk has this many records, and the newest replaces the oldest.
+const SLOTS: u64 = 16;
+const COPY: &str = "b";
+/// Writes numbered records to a disk, and says on the console which ones are flushed.
+const WRITER: &str = "n=0; while :; do n=$((n + 1)); \
+    printf '%08d' $n | dd of=/dev/$1 bs=4096 seek=$((n % 16)) conv=notrunc,fsync 2>/dev/null \
+    && echo \"acked $1 $n.\" >/dev/console; done";
+
+struct Scene {
+    machine: Machine,
+    runtime: PathBuf,
+    copies: Copies,
+    disks: Vec<Disk>,
+    /// Where the other host has the files.
+    there: Placed,
+    daemon: StorageDaemon,
+    keys: PathBuf,
+    exports: u64,
+}
+
+impl Scene {
+    async fn begin(place: &Place) -> Result<Self> {
+        let images = QemuImg::find(None).await?;
+        let path = |name: &str| place.directory().join(name);
+        std::fs::create_dir(path("there"))?;
+        let base = path("base.qcow2");
+        images.create("base", &base, DiskFormat::Qcow2, SIZE_MB).await?;
+        let base = DiskLocation::File { path: base };
+        let mut clone = disk("clone", &path("clone"), DiskFormat::Qcow2, SIZE_MB)?;
+        clone.backing = vec![BackingImage {
+            location: base,
+            format: DiskFormat::Qcow2,
+        }];
+        let disks = vec![disk("plain", &path("plain"), DiskFormat::Raw, SIZE_MB)?, clone];
+        let mut there = Placed::default();
+        for disk in &disks {
+            replicas::create(&images, disk, &Placed::default()).await?;
+            there.images.push(PlacedImage {
+                location: disk.location.clone(),
+                path: path("there").join(disk.name.as_str()),
+                medium: Medium::File,
+                layers: Vec::new(),
+            });
+            replicas::create(&images, disk, &there).await?;
+        }
+        let spec = micro("copies", "", |fields| fields.disks = disks.clone())?;
+        let mut plan = place.plan(VmId::from_uuid(Uuid::new_v4()), spec.clone());
+        plan.placed.copies = true;
+        let runtime = place.host().vms.join(plan.id.to_string());
+        let machine = launch(place.host(), plan).await?;
+        let copies = Copies::connect(&runtime, &spec, None).await?;
+        machine.cont().await?;
+        has_booted(&machine).await?;
+        for device in ["vda", "vdb"] {
+            let begin = format!(
+                "sh -c '{}' - {device} </dev/null >/dev/null 2>&1 &",
+                WRITER.replace('\'', "'\\''")
+            );
+            machine.agent().exec(&exec("/bin/sh", &["-c", &begin]), SOON).await?;
+        }
+        Ok(Self {
+            machine,
+            runtime,
+            copies,
+            disks,
+            there,
+            daemon: StorageDaemon::default(),
+            keys: path("there"),
+            exports: 0,
+        })
+    }
+
+    /// Opens the files of the other host anew.
+    async fn open(&mut self) -> Result<Replica> {
+        self.exports += 1;
+        let name = ReplicaName::new(COPY, self.exports, "boot-1");
+        let key = ReplicaKey::generate();
+        key.write(&self.keys, None)?;
+        let mut disks = BTreeMap::new();
+        for disk in &self.disks {
+            let opening = Opening {
+                disk,
+                placed: &self.there,
+                name: &name,
+                address: "127.0.0.1:0".parse()?,
+                keys: &self.keys,
+            };
+            disks.insert(disk.name.clone(), self.daemon.open(opening).await?);
+        }
+        Ok(Replica { name, disks, key })
+    }
+
+    /// Joins a replica that is attached, and checks that it has everything. Returns how long the guest stood still.
+    async fn join(&self, replica: &Replica) -> Result<Duration> {
+        self.copies.catch_up(&replica.name, None).await?;
+        let (members, begun) = ([replica.name.clone()], Instant::now());
+        self.copies.join(&replica.name, &[]).await?;
+        let pause = begun.elapsed();
+        ensure!(self.copies.is_halted());
+        self.copies.flush(&members).await?;
+        self.compare()?;
+        self.copies.go_on(&members).await?;
+        self.copies.flush(&members).await?;
+        Ok(pause)
+    }
+
+    /// Fails unless both hosts have the same content. The guest stands still.
+    fn compare(&self) -> Result<()> {
+        for disk in &self.disks {
+            let format = format_of(disk);
+            let own = Placed::default();
+            let (here, _) = own.resolve("", &disk.location)?;
+            let (there, _) = self.there.resolve("", &disk.location)?;
+            let compare = std::process::Command::new("qemu-img")
+                .args(["compare", "-U", "-f", format, "-F", format])
+                .args([here, there])
+                .output()?;
+            ensure!(compare.status.success(), "{}: {compare:?}", disk.name);
+        }
+        Ok(())
+    }
+
+    async fn leave(&self, replica: &Replica) -> Result<Duration> {
+        let begun = Instant::now();
+        self.copies.leave(&[]).await?;
+        self.copies.go_on(&[]).await?;
+        let pause = begun.elapsed();
+        self.copies.forget(std::slice::from_ref(&replica.name)).await?;
+        Ok(pause)
+    }
+
+    /// The last record of each device that the guest was told to be on the disk.
+    fn acked(&self) -> [u64; 2] {
+        let said = self.machine.channels().console.scrollback();
+        let said = String::from_utf8_lossy(&said).into_owned();
+        ["vda", "vdb"].map(|device| {
+            let prefix = format!("acked {device} ");
+            let numbers = said
+                .lines()
+                .filter_map(|line| line.trim().strip_prefix(&prefix)?.strip_suffix('.')?.parse().ok());
+            numbers.max().unwrap_or_default()
+        })
+    }
+
+    /// Waits until the guest has written more to both disks. Returns how many records a second it writes to each.
+    async fn writes(&self) -> Result<f64> {
+        let (before, begun) = (self.acked(), Instant::now());
+        while self.acked().iter().zip(before).any(|(now, before)| *now < before + 4) {
+            ensure!(
+                begun.elapsed() < SOON,
+                "the guest writes no more: {:?}",
+                self.machine.state().borrow()
+            );
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        let written: u64 = self.acked().iter().zip(before).map(|(now, before)| now - before).sum();
+        Ok(written as f64 / 2.0 / begun.elapsed().as_secs_f64())
+    }
+
+    /// Damages a replica behind everybody's back, and joins it again after a comparison.
+    async fn repair(&mut self, replica: &Replica) -> Result<Replica> {
+        self.leave(replica).await?;
+        self.copies.track(COPY).await?;
+        for disk in &self.disks {
+            let (path, _) = self.there.resolve("", &disk.location)?;
+            replicas::close(path).await?;
+            let damage = "write -q -P 9 3M 64k";
+            let written = std::process::Command::new("qemu-io")
+                .args(["-f", format_of(disk), "-c", damage, "-c", "write -q -P 7 40M 2M"])
+                .arg(path)
+                .status()?;
+            ensure!(written.success());
+        }
+        self.copies.offer_content().await?;
+        for disk in &self.disks {
+            let here = digests(&self.copies.content(), disk.name.as_str()).await?;
+            let there = self.daemon.digests(disk, &self.there).await?;
+            let differences = here.differences(&there);
+            for damaged in [3 << 20, 40 << 20, 41 << 20] {
+                ensure!(
+                    differences.iter().any(|part| part.contains(&damaged)),
+                    "{differences:?}"
+                );
+            }
+            let bytes: u64 = differences.iter().map(|part| part.end - part.start).sum();
+            ensure!(bytes < 8 << 20, "{differences:?}");
+            self.copies.mark(COPY, &disk.name, &differences).await?;
+        }
+        let replica = self.open().await?;
+        self.copies.attach(&replica).await?;
+        self.join(&replica).await?;
+        Ok(replica)
+    }
+
+    /// Goes on as a server that was just started.
+    async fn restart(self, replica: &Replica) -> Result<Self> {
+        let spec = self.machine.state().borrow().spec.clone();
+        self.copies.close().await;
+        let copies = Copies::connect(&self.runtime, &spec, None).await?;
+        let old = ReplicaName::new(COPY, self.exports - 1, "boot-1");
+        let found = copies.attached(&[old, replica.name.clone()]).await?;
+        ensure!(found.is_whole && found.replicas == [replica.name.clone()], "{found:?}");
+        ensure!(!copies.attached(&[]).await?.is_whole);
+        Ok(Self { copies, ..self })
+    }
+
+    fn signal_daemons(&self, signal: Signal) -> Result<()> {
+        for opened in self.daemons()? {
+            kill_process(opened, signal)?;
+        }
+        Ok(())
+    }
+
+    fn daemons(&self) -> Result<Vec<Pid>> {
+        let ours = |path: &Path| self.there.images.iter().any(|image| image.path == path);
+        let opened = opened()?.into_iter().filter(|opened| ours(&opened.path));
+        Ok(opened.filter_map(|opened| Pid::from_raw(opened.pid)).collect())
+    }
+
+    /// Every acknowledged record, or a later one in its place, is in the files of the other host.
+    fn check_records(&self, acked: [u64; 2], directory: &Path) -> Result<()> {
+        for (disk, acked) in self.disks.iter().zip(acked) {
+            let (path, _) = self.there.resolve("", &disk.location)?;
+            let raw = directory.join(format!("{}.raw", disk.name));
+            let format = format_of(disk);
+            let converted = std::process::Command::new("qemu-img")
+                .args(["convert", "-f", format, "-O", "raw"])
+                .args([path, &raw])
+                .status()?;
+            ensure!(converted.success(), "{}", disk.name);
+            let bytes = std::fs::read(raw)?;
+            ensure!(acked > SLOTS, "only {acked} records on {}", disk.name);
+            for number in acked - SLOTS + 1..=acked {
+                let start = (number % SLOTS) as usize * 4096;
+                let found: u64 = std::str::from_utf8(&bytes[start..start + 8])?
+                    .parse()
+                    .context("a record")?;
+                ensure!(
+                    found >= number,
+                    "{}: record {number} is lost, {found} is there",
+                    disk.name
+                );
+            }
+        }
+        Ok(())
+    }
+}
+
+fn format_of(disk: &Disk) -> &'static str {
+    match disk.format {
+        DiskFormat::Raw => "raw",
+        DiskFormat::Qcow2 => "qcow2",
+    }
+}
+
+#[test]
+fn every_acknowledged_write_is_on_the_replica_whatever_happens_to_it() {
+    at_a_place(async |place| {
+        let mut scene = Scene::begin(&place).await?;
+        let alone = scene.writes().await?;
+        scene.copies.track(COPY).await?;
+        let mut replica = scene.open().await?;
+        let stranger = Replica {
+            key: ReplicaKey::generate(),
+            ..replica.clone()
+        };
+        ensure!(scene.copies.attach(&stranger).await.is_err(), "any key is accepted");
+        scene.copies.attach(&replica).await?;
+        scene.copies.first_copy(&replica.name, None).await?;
+        let first = scene.join(&replica).await?;
+        println!(
+            "alone: {alone:.0} records/s; first join: {first:?}; replicated: {:.0} records/s",
+            scene.writes().await?
+        );
+        for fate in [Some(Signal::KILL), Some(Signal::STOP), None] {
+            if let Some(signal) = fate {
+                let lost = scene.copies.until_lost(&replica.name, Duration::from_secs(1));
+                scene.signal_daemons(signal)?;
+                // A flush makes QEMU itself wait for a silent replica.
+                let flushed = scene.copies.flush(std::slice::from_ref(&replica.name));
+                let (why, _) = tokio::join!(tokio::time::timeout(SOON, lost), flushed);
+                println!("{}", why?);
+            }
+            let left = scene.leave(&replica).await?;
+            scene.writes().await?;
+            replica = scene.open().await?;
+            scene.copies.attach(&replica).await?;
+            let joined = scene.join(&replica).await?;
+            println!("{fate:?}: left in {left:?}, joined in {joined:?}");
+            scene.writes().await?;
+        }
+        let replica = scene.repair(&replica).await?;
+        let scene = scene.restart(&replica).await?;
+        scene.writes().await?;
+        scene.machine.kill().await?;
+        let acked = scene.acked();
+        for image in &scene.there.images {
+            replicas::close(&image.path).await?;
+        }
+        ensure!(scene.daemons()?.is_empty());
+        scene.check_records(acked, place.directory())
+    });
+}
