@@ -2,7 +2,6 @@
 //!
 //! ```text
 //!   kv         the interface and its guarantees, with a conformance suite
-//!   client     the interface over gRPC
 //!   service    the gRPC services of a member
 //!   node       runs a member: start, repair, join, stop
 //!   raft       replication: openraft and what it lacks
@@ -17,7 +16,6 @@
 
 pub mod backup;
 pub mod claim;
-pub mod client;
 mod codec;
 pub mod descriptors;
 mod disk;
@@ -33,6 +31,8 @@ pub mod raft;
 mod reserve_file;
 pub mod service;
 pub mod state;
+#[cfg(test)]
+mod tests;
 
 pub mod transport;
 pub mod types;

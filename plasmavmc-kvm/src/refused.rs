@@ -194,10 +194,7 @@ impl Reason {
             Reason::NoVolume => "Add a disk in a pool, or remove the TPM.".to_owned(),
             Reason::Missing { .. } => "Create it, or correct the path.".to_owned(),
             Reason::NotAllowed { allowed, .. } => {
-                let directories: Vec<String> = allowed
-                    .iter()
-                    .map(|directory| directory.display().to_string())
-                    .collect();
+                let directories: Vec<_> = allowed.iter().map(|path| path.to_string_lossy()).collect();
                 let put = match directories.as_slice() {
                     [] => String::new(),
                     directories => format!("Move the file to {}, or add", directories.join(" or ")),

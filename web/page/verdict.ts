@@ -37,7 +37,8 @@ function running(all: Vm[], wanted: Vm[], missing: Vm[]): string {
   const [first] = missing;
   if (!all.length) return 'No VMs yet.';
   if (!wanted.length) return 'All VMs are stopped.';
-  if (!first) return wanted.length === 1 ? `1 VM running${off}.` : `${off ? '' : 'All '}${wanted.length} VMs running${off}.`;
+  if (!first)
+    return wanted.length === 1 ? `1 VM running${off}.` : `${off ? '' : 'All '}${wanted.length} VMs running${off}.`;
   const which =
     missing.length === 1 ? `${first.name} is ${vmState(first)[0]}` : `${some(missing.map(({ name }) => name))} are not`;
   return `${wanted.length - missing.length} of ${count(wanted.length, 'VM')} running: ${which}.`;
@@ -51,16 +52,25 @@ function againstFailover(status: ClusterStatus, dead: string[]): [obstacle: stri
     case Tolerance.TOLERANT:
       return ['', dead.length ? `However, ${silent(dead)}.` : ''];
     case Tolerance.TOO_FEW_VOTERS:
-      return ['Failover requires 3 hosts', 'Add hosts until there are 3. The third can be a witness, which runs no VMs.'];
+      return [
+        'Failover requires 3 hosts',
+        'Add hosts until there are 3. The third can be a witness, which runs no VMs.',
+      ];
     case Tolerance.VOTERS_OFFLINE:
-      return [`Quorum at risk: ${silent(hosts)}`, `Bring ${some(hosts)} back online. If another host fails, the cluster loses quorum.`];
+      return [
+        `Quorum at risk: ${silent(hosts)}`,
+        `Bring ${some(hosts)} back online. If another host fails, the cluster loses quorum.`,
+      ];
     case Tolerance.UNPROTECTED_VMS:
       return [
         `${count(vms.length, 'VM')} ${vms.length === 1 ? 'is' : 'are'} not protected against a host failure: ${some(vms)}`,
         `${vms[0]}: ${status.unprotected[0]?.reason}. Failover requires an in-sync replica or shared storage.`,
       ];
     case Tolerance.NO_CAPACITY:
-      return [`Not enough capacity to restart ${some(vms)} if ${some(hosts)} fails`, 'Stop or shrink some VMs, or add a host.'];
+      return [
+        `Not enough capacity to restart ${some(vms)} if ${some(hosts)} fails`,
+        'Stop or shrink some VMs, or add a host.',
+      ];
     default:
       return ['Failover status is unknown', 'Reload the page.'];
   }

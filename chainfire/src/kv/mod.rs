@@ -1,7 +1,7 @@
 //! The key-value interface: the guarantees of every store, independent of its implementation.
 //!
 //! Three types implement [`Kv`]: `MemoryKv` (tests and simulation), the Raft store inside a member, and
-//! [`Client`](crate::client::Client) over gRPC. One [`conformance`] suite tests all of them, so that code written
+//! the client of the tests over gRPC. One [`conformance`] suite tests all of them, so that code written
 //! against the trait cannot tell them apart.
 //!
 //! Guarantees:

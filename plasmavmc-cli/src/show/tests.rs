@@ -89,7 +89,7 @@ fn stop_failed() -> Operation {
         id: "11111111-0000-4000-8000-000000000001".to_owned(),
         kind: "stop".to_owned(),
         vm_name: "web".to_owned(),
-        state: operations::State::Failed.into(),
+        state: operation::State::Failed.into(),
         step: "asking the agent".to_owned(),
         error: Some(OperationError {
             code: 9,
@@ -392,7 +392,7 @@ fn operations_in_a_table() {
         id: "22222222-0000-4000-8000-000000000002".to_owned(),
         kind: "pull".to_owned(),
         image: "debian-12".to_owned(),
-        state: operations::State::Running.into(),
+        state: operation::State::Running.into(),
         step: "downloads it".to_owned(),
         progress: Some(Progress {
             done_bytes: 75 << 20,

@@ -1,7 +1,7 @@
 //! Which subnet and VLAN a new network may have.
 
+use core::net::{Ipv4Addr, SocketAddrV4};
 use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, SocketAddrV4};
 
 use ipnet::Ipv4Net;
 use plasmavmc_types::{HostName, HostRecord, Invalid, Network, NetworkKind, Private, ShortName, VlanId};

@@ -9,6 +9,7 @@
 //! Must never: let a host commit for an operation that it no longer owns; leave an operation open for ever (I8).
 
 pub mod cancel;
+pub mod environments;
 pub mod patch;
 pub mod plans;
 pub mod upgrade;
@@ -22,7 +23,7 @@ use crate::stored::Key;
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, Stored};
 use crate::vms::lifecycle::{Rejection, patience_ms, refusal};
-use crate::{backups, environments, snapshots};
+use crate::{backups, snapshots};
 
 /// The reasons of [`cancelled`] and [`interrupted`].
 pub const CANCELLED: &str = "OPERATION_CANCELLED";

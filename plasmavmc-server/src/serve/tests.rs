@@ -1,7 +1,8 @@
 //! The client port with real connections, and a store of one member behind it.
 
-use chainfire::client::{Client, ClientOptions};
-use chainfire::kv::{Kv as _, Op, RangeQuery, Txn};
+use chainfire::kv::{Op, RangeQuery, Txn};
+use chainfire::proto::kv_client::KvClient;
+use chainfire::proto::{PutRequest, RangeRequest, TxnRequest};
 use plasmavmc_proto::api::ListVmsRequest;
 use plasmavmc_proto::api::vm_service_client::VmServiceClient;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -100,17 +101,18 @@ impl Port {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_store_is_read_on_the_client_port_and_never_written() {
     let port = Port::of_a_new_cluster().await;
-    let options = ClientOptions {
-        timeout: Duration::from_millis(500),
-        ..ClientOptions::default()
-    };
-    let store = Client::new([&port.address], options).unwrap();
-    let before = store.range(RangeQuery::prefix("/")).await.unwrap().kvs.len();
+    let mut store = KvClient::connect(format!("http://{}", port.address)).await.unwrap();
+    let all = RangeRequest::from(RangeQuery::prefix("/"));
+    let before = store.range(all.clone()).await.unwrap().into_inner().kvs.len();
     assert!(before >= 2);
     let delete_all = Txn::default().then(Op::DeletePrefix { prefix: "/".into() });
-    assert!(store.txn(delete_all).await.is_err());
-    assert!(store.put("/cluster/config".into(), "".into()).await.is_err());
-    assert!(store.range(RangeQuery::prefix("/")).await.unwrap().kvs.len() >= before);
+    assert!(store.txn(TxnRequest::from(delete_all)).await.is_err());
+    let put = PutRequest {
+        key: "/cluster/config".into(),
+        value: "".into(),
+    };
+    assert!(store.put(put).await.is_err());
+    assert!(store.range(all).await.unwrap().into_inner().kvs.len() >= before);
     port.ends().await;
 }
 

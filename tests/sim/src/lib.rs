@@ -3,14 +3,12 @@
 //! ```text
 //!   setup       hosts, VMs, delays and faults of one simulation, from a seed or a file
 //!   store       what Raft guarantees, and no more: one sequence of commits, changing leaders
-//!   host        a host: clock, server, guard, and the true state of its QEMUs
 //!   agent       the I/O of the host agent: heartbeats, reads, writes, work
 //!   world       the event queue and its handlers: messages, elections, the controller; outside: faults and
-//!               clients; check: invariants after every step
+//!               clients; host: clock, server, guard and QEMUs; replicas: disks; check: invariants after every step
 //!   breaks      rules disabled one at a time, to prove that the checker can fail
 //!   run         many seeds on all cores
 //!   scenario    one simulation in a file, with its expected log
-//!   replicas    local and replicated disks: files, guest I/O, the keepers
 //! ```
 //! The decisions come from [`plasmavmc_core::plan`], [`plasmavmc_core::reconcile`],
 //! [`plasmavmc_core::replicas`], the compares of
@@ -24,10 +22,8 @@
 
 pub mod agent;
 pub mod breaks;
-pub mod host;
 pub mod ids;
 pub mod log;
-pub mod replicas;
 pub mod rng;
 pub mod run;
 pub mod scale;

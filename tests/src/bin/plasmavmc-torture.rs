@@ -8,7 +8,6 @@ use std::time::Instant;
 
 use clap::{Parser, Subcommand};
 use plasmavmc_tests::guests::{channel, debian, patch};
-use plasmavmc_tests::lab::cluster;
 use plasmavmc_tests::lab::hosts::{DiskPlan, Lab, LabPlan, Program};
 use plasmavmc_tests::operations::{self, Failpoints};
 use plasmavmc_tests::store::{corrupt, follower, kv};

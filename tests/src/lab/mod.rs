@@ -2,6 +2,7 @@
 
 pub mod cluster;
 pub mod figures;
+pub mod history;
 pub mod hosts;
 pub mod libvirt;
 pub mod machine;

@@ -10,9 +10,9 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio_util::sync::CancellationToken;
 
+use crate::lab::history::reading::Scope;
+use crate::lab::history::{Action, Answer, End, Guard, Nanos, Op, Reading};
 use crate::lab::store::{Failure, MemberClient};
-use crate::store::history::reading::Scope;
-use crate::store::history::{Action, Answer, End, Guard, Nanos, Op, Reading};
 
 /// The timeout of a client's call. It is short, so that a hanging member costs little time.
 pub const CALL: Duration = Duration::from_millis(1500);

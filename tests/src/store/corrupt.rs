@@ -18,9 +18,9 @@ use serde::Serialize;
 use super::damage;
 use super::damage::Damage;
 use super::writes::Writes;
+use crate::lab::history::Guard;
 use crate::lab::hosts::Lab;
 use crate::lab::store::{Expectation, Fleet, Listing, disagreement};
-use crate::store::history::Guard;
 
 const MEMBERS: usize = 3;
 const KEYS: u64 = 40;

@@ -10,9 +10,9 @@ use serde::Serialize;
 use super::faults::{Fault, Sabotage, Schedule, Tally};
 use super::phase;
 use super::phase::{Outcome, Plan};
+use crate::lab::history::ViolationKind;
 use crate::lab::hosts::{DiskPlan, Lab, LabPlan};
 use crate::lab::store::Fleet;
-use crate::store::history::ViolationKind;
 
 /// Hosts of every lab: five voters, or three voters and two spare hosts.
 const HOSTS: usize = 5;

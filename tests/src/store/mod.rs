@@ -13,7 +13,6 @@ pub mod corrupt;
 mod damage;
 mod faults;
 pub mod follower;
-pub mod history;
 pub mod kv;
 mod nemesis;
 mod phase;

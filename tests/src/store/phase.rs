@@ -16,9 +16,9 @@ use super::clients::{CALL, Client, Desk};
 use super::faults::{Mix, Tally};
 use super::nemesis::Nemesis;
 use super::watchers::Watcher;
+use crate::lab::history::reading::Scope;
+use crate::lab::history::{History, Reading, Verdict, Violation, WatchRun, judge};
 use crate::lab::store::{Expectation, Fleet, MemberClient};
-use crate::store::history::reading::Scope;
-use crate::store::history::{History, Reading, Verdict, Violation, WatchRun, judge};
 
 const KEYS: u32 = 8;
 const CLIENTS: u32 = 10;
@@ -55,7 +55,7 @@ type Watched = (Vec<WatchRun>, Result<(), String>);
 struct Crew {
     desk: Arc<Desk>,
     from: Revision,
-    clients: JoinSet<(Vec<crate::store::history::Op>, Vec<Reading>)>,
+    clients: JoinSet<(Vec<crate::lab::history::Op>, Vec<Reading>)>,
     watchers: JoinSet<Watched>,
     until: watch::Sender<Option<Revision>>,
 }

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use chainfire::kv::{Key, Revision};
 use tokio::sync::watch;
 
+use crate::lab::history::{SeenBatch, WatchRun};
 use crate::lab::store::{MemberClient, WatchEnd};
-use crate::store::history::{SeenBatch, WatchRun};
 
 /// After this much silence a watcher tries the next member.
 const IDLE: Duration = Duration::from_millis(1000);

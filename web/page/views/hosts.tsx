@@ -94,7 +94,8 @@ function Invitation({ line }: { line: string }) {
   return (
     <Dialog title="Add a host">
       <p>
-        Install PlasmaVMC on the new host and run this command there. The token can be used once and expires in 1 hour. Keep it as secret as a root password.
+        Install PlasmaVMC on the new host and run this command there. The token can be used once and expires in 1 hour.
+        Keep it as secret as a root password.
       </p>
       <Copy label="On the new host" text={`sudo plasmavmc cluster join ${line}`} />
       <p role="status">
@@ -142,8 +143,7 @@ function HostView({ host }: { host: Host }) {
             of={{
               Address: host.addresses.join('\n'),
               vCPUs: host.vcpus > 0 && `${host.vcpusUsed} of ${host.vcpus} allocated`,
-              Memory:
-                host.memoryMb > 0 && `${mebibytes(host.memoryUsedMb)} of ${mebibytes(host.memoryMb)} allocated`,
+              Memory: host.memoryMb > 0 && `${mebibytes(host.memoryUsedMb)} of ${mebibytes(host.memoryMb)} allocated`,
               Pools: host.poolPlaces
                 .map(
                   (pool) =>

@@ -22,7 +22,11 @@ export function Login() {
       )}
       <Field label="Name" autocomplete="username" autofocus {...form.field('name')} />
       <Field label="Password" secret="current-password" {...form.field('password')} />
-      <Field label="Or a login link" hint="To get a link, run “sudo plasmavmc login --web” on any host." {...form.field('link')} />
+      <Field
+        label="Or a login link"
+        hint="To get a link, run “sudo plasmavmc login --web” on any host."
+        {...form.field('link')}
+      />
     </Form>
   );
 }

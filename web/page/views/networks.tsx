@@ -91,7 +91,9 @@ function NewNetwork({ done }: { done: () => void }) {
         />
       )}
       {isPrivate && <Check label="Isolated (no outbound access)" {...form.field('isolated')} />}
-      {!isPrivate && <Field label="Bridge" hint="The bridge must already exist on the hosts." {...form.field('bridge')} />}
+      {!isPrivate && (
+        <Field label="Bridge" hint="The bridge must already exist on the hosts." {...form.field('bridge')} />
+      )}
       {!isPrivate && <Field label="VLAN" hint="Leave empty for no VLAN." {...form.field('vlan')} />}
     </FormDialog>
   );

@@ -216,7 +216,9 @@ export function NewVm() {
                 label="Network"
                 options={networks.map(({ name, subnet, isolated }) => [
                   name,
-                  subnet ? `${name}: Private (${isolated ? 'isolated' : 'NAT'}), ${subnet}` : `${name}: Bridged to your LAN`,
+                  subnet
+                    ? `${name}: Private (${isolated ? 'isolated' : 'NAT'}), ${subnet}`
+                    : `${name}: Bridged to your LAN`,
                 ])}
                 {...form.field('network')}
               />

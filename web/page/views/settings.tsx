@@ -54,7 +54,8 @@ function AlertSettings() {
     <section class="card">
       <h2>Alerts</h2>
       <p class="muted">
-        Sent on host failure, quorum loss, out-of-sync replicas, low pool space, VM failure and clock skew, and again when the problem is resolved.
+        Sent on host failure, quorum loss, out-of-sync replicas, low pool space, VM failure and clock skew, and again
+        when the problem is resolved.
       </p>
       <Waiting {...loaded} />
       {loaded.data && <AlertForm alerts={loaded.data} done={loaded.reload} />}
@@ -128,12 +129,7 @@ function SshKeys() {
     <section class="card">
       <h2>SSH keys</h2>
       <Form form={form} action="Save keys" send={send}>
-        <Field
-          label="Public keys"
-          rows={3}
-          hint="Default keys for new VMs."
-          {...form.field('keys')}
-        />
+        <Field label="Public keys" rows={3} hint="Default keys for new VMs." {...form.field('keys')} />
       </Form>
     </section>
   );
@@ -169,7 +165,8 @@ function Timings() {
     <section class="card">
       <h2>Failover</h2>
       <p class="muted">
-        All values are in seconds. A host that loses contact freezes its HA VMs before other hosts restart them. “Fail over after” must exceed “Freeze after” by at least 25 % and at least 1 second.
+        All values are in seconds. A host that loses contact freezes its HA VMs before other hosts restart them. “Fail
+        over after” must exceed “Freeze after” by at least 25 % and at least 1 second.
       </p>
       <Form form={form} action="Save timings" send={send}>
         <div class="row">

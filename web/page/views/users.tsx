@@ -94,7 +94,11 @@ function NewUser({ done }: { done: () => void }) {
         hint="Only required to log in to this page."
         {...form.field('password')}
       />
-      <Field label="Restrict to VMs with label" hint="For example, owner=bob. Leave empty for all VMs." {...form.field('only')} />
+      <Field
+        label="Restrict to VMs with label"
+        hint="For example, owner=bob. Leave empty for all VMs."
+        {...form.field('only')}
+      />
     </FormDialog>
   );
 }

@@ -13,13 +13,13 @@ use std::sync::Arc;
 use async_trait::async_trait;
 
 use super::{Member, Node, NodeOptions, Start, Store};
-use crate::client::{Client, ClientOptions};
 use crate::kv::conformance::{Compactable, PATIENCE, Subject, differential};
 use crate::kv::memory::MemoryKv;
 use crate::kv::{KvError, Limits, Revision};
 use crate::metrics::Metrics;
 use crate::raft::timing::Timing;
 use crate::service::Server;
+use crate::tests::client::{Client, ClientOptions};
 use crate::transport::Accepts;
 
 fn options(directory: &Path, advertise: &str, start: Start, limits: Limits) -> NodeOptions {

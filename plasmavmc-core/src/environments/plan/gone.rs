@@ -164,7 +164,7 @@ impl<'a> Planning<'a> {
             let others = spec.affinity.vms().into_iter().flat_map(|(list, vms)| {
                 vms.iter()
                     .enumerate()
-                    .map(move |(at, vm)| (format!("affinity.{list}[{at}]"), *vm))
+                    .map(move |(at, vm)| (format!("{list}[{at}]"), *vm))
             });
             for (field, old) in needed.chain(others) {
                 if gone.contains(&old) {

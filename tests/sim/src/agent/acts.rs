@@ -1,18 +1,18 @@
 //! Executes decisions and handles their results.
 
-use crate::replicas::StartApproval;
-use plasmavmc_core::replicas::record;
 use std::collections::BTreeSet;
 
 use plasmavmc_core::reconcile::{
     Doing, Gate, Here, HereWrite, Holding, HostAction, KillWhy, Order, Ordered, Outcome as Ended, Why,
 };
+use plasmavmc_core::replicas::record;
 use plasmavmc_core::stored::{Entry, Key};
 use plasmavmc_types::{AgentPolicy, AttemptId, Disk, DiskLocation, VmId};
 
 use crate::breaks::Break;
-use crate::host::{Run, Work};
 use crate::store::{By, HAND_OVER, Outcome, ReadFor, Reply, Txn};
+use crate::world::host::{Run, Work};
+use crate::world::replicas::StartApproval;
 use crate::world::{Event, World};
 
 const WRITE_WITHIN_MS: u64 = 3000;
@@ -108,7 +108,7 @@ impl World {
             entry.has_machine = None;
         }
         let qemus = &mut self.sites[site].qemus;
-        let is_over = |qemu: &crate::host::Qemu| qemu.attempt == attempt && !qemu.lives();
+        let is_over = |qemu: &crate::world::host::Qemu| qemu.attempt == attempt && !qemu.lives();
         if qemus.get(&vm).is_some_and(is_over) {
             qemus.remove(&vm);
         }
@@ -163,7 +163,7 @@ impl World {
         self.begin(site, life, vm, (Doing::RemoveDisks, work), takes);
     }
 
-    pub fn entry(&mut self, site: usize, vm: VmId) -> Option<&mut crate::host::Entry> {
+    pub fn entry(&mut self, site: usize, vm: VmId) -> Option<&mut crate::world::host::Entry> {
         self.sites[site].server.as_mut()?.entries.get_mut(&vm)
     }
 

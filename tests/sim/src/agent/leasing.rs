@@ -40,7 +40,8 @@ impl World {
     pub fn lease_ordered(&mut self, site: usize, order: LeaseOrder) {
         let local = self.local_ms(site);
         let here = &mut self.sites[site];
-        let is_it = |qemu: &&mut crate::host::Qemu| qemu.lives() && qemu.attempt == order.attempt && !qemu.stopped;
+        let is_it =
+            |qemu: &&mut crate::world::host::Qemu| qemu.lives() && qemu.attempt == order.attempt && !qemu.stopped;
         let qemu = here.qemus.get_mut(&order.vm).filter(is_it);
         let (Some(qemu), Some(guard)) = (qemu, &mut here.guard) else {
             return self.lease_set(site, order, false);

@@ -1,14 +1,14 @@
 //! Servers that start, catch up, adopt running VMs, and stop.
 
-use crate::replicas::StartApproval;
 use std::collections::BTreeMap;
 
 use plasmavmc_core::session::{HostSession, Rights, Step};
 
 use crate::breaks::Break;
-use crate::host::{Contact, Entry, Run, Server};
 use crate::ids;
 use crate::store::ReadFor;
+use crate::world::host::{Contact, Entry, Run, Server};
+use crate::world::replicas::StartApproval;
 use crate::world::{Event, World};
 
 const TICK_MS: u64 = 200;

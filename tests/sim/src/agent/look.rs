@@ -13,7 +13,7 @@ use plasmavmc_types::{
 };
 
 use crate::breaks::Break;
-use crate::host::{Entry, Qemu, Run};
+use crate::world::host::{Entry, Qemu, Run};
 use crate::world::{Event, World};
 
 impl World {

@@ -6,8 +6,8 @@ use plasmavmc_types::{AttemptId, Exit, Incarnation, Migration, VmId};
 
 use super::acts::has_shared_disk;
 use crate::breaks::Break;
-use crate::host::{Qemu, Run, Work};
 use crate::world::World;
+use crate::world::host::{Qemu, Run, Work};
 
 const SENDS_MS: (u64, u64) = (20, 2500);
 

@@ -4,7 +4,7 @@
 use plasmavmc_types::{Epoch, PauseCause, VmId};
 
 use crate::breaks::Break;
-use crate::host::Run;
+use crate::world::host::Run;
 use crate::world::{Event, ThawOrder, World};
 
 impl World {

@@ -1,13 +1,13 @@
 //! Actions on QEMUs, with the true state of locks, claims and signals.
 
-use crate::breaks::Break;
-use crate::replicas::StartApproval;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::reconcile::{Doing, LaunchFailure, LaunchFailureKind, Order, Ordered};
 use plasmavmc_types::{AttemptId, Exit, Incarnation, PauseCause, VmId};
 
-use crate::host::{Qemu, Run, Work};
+use crate::breaks::Break;
 use crate::world::check::GUEST_STAYS_ON;
+use crate::world::host::{Qemu, Run, Work};
+use crate::world::replicas::StartApproval;
 use crate::world::{Event, World};
 
 const STOPPED_AGAIN_MS: u64 = 200;

@@ -84,8 +84,8 @@ fn ends(world: &World) -> Vec<String> {
     told.collect()
 }
 
-fn how(qemu: &crate::host::Qemu) -> &'static str {
-    use crate::host::Run;
+fn how(qemu: &crate::world::host::Qemu) -> &'static str {
+    use crate::world::host::Run;
     match qemu.run {
         _ if qemu.stopped || qemu.freeze_mark => "frozen",
         Run::Prelaunch => "prepared",

@@ -1,10 +1,10 @@
 //! Parses scenarios. `tests/scenarios/README.md` describes the format.
 
-use crate::replicas::StorageFault;
 use plasmavmc_types::{AgentPolicy, HaPolicy, HostMode, Leaving, OperationKind, RestartPolicy, Timings, TimingsFields};
 
 use crate::setup::{Delays, Disks, HostSetup, Setup, VmSetup};
 use crate::world::outside::Outside;
+use crate::world::replicas::StorageFault;
 
 /// A line that cannot be parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -350,7 +350,7 @@ fn disks(text: &str) -> Said<Disks> {
         "shared" => Ok(Disks::Shared),
         "local" => Ok(Disks::Local),
         "replicated" => Ok(Disks::Replicated),
-        other => Err(format!("disks are none, shared or local, not {other}")),
+        other => Err(format!("disks are none, shared, local or replicated, not {other}")),
     }
 }
 

@@ -27,14 +27,13 @@ use plasmavmc_types::{
     Session, SessionState, VmId,
 };
 
-use crate::replicas::Ledger;
+use crate::world::replicas::Ledger;
 
 mod cold;
 
-use crate::host;
-use crate::host::{Run, Work};
 use crate::store::{By, HAND_OVER, Txn};
-use crate::world::World;
+use crate::world::host::{Run, Work};
+use crate::world::{World, host};
 
 /// The reason of a stop that the guest ignored.
 pub const GUEST_STAYS_ON: &str = "GUEST_DID_NOT_POWER_OFF";
@@ -390,7 +389,7 @@ impl World {
             missing.extend(self.unsettled_replicas(*vm));
             let Some(record) = &known.record else { continue };
             let name = self.vm_name(*vm);
-            let running: Vec<&crate::host::Site> = self.sites.iter().filter(|site| site.executes(*vm)).collect();
+            let running: Vec<&crate::world::host::Site> = self.sites.iter().filter(|site| site.executes(*vm)).collect();
             let living = self.sites.iter().filter(|site| site.living(*vm).is_some()).count();
             let status = known.current_status().map(|status| &status.value);
             let state = status.map(|status| &status.state);

@@ -6,7 +6,7 @@ use plasmavmc_types::{AttemptId, Epoch, Exit, VmId};
 
 use super::{Event, World};
 use crate::breaks::Break;
-use crate::host::{Guard, Run};
+use crate::world::host::{Guard, Run};
 
 impl World {
     pub(super) fn start_guard(&mut self, site: usize) {

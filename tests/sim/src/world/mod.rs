@@ -7,9 +7,11 @@ pub mod check;
 mod control;
 mod event;
 mod guard;
+pub mod host;
 mod messages;
 pub mod outside;
 mod raft;
+pub mod replicas;
 mod setback;
 mod uptimes;
 
@@ -22,13 +24,13 @@ use plasmavmc_types::{HostId, Incarnation, InstanceNonce, Timings, VmId};
 pub use event::{Event, LeaseOrder, ThawOrder};
 
 use crate::breaks::Break;
-use crate::host::{Clock, Site};
 use crate::ids;
 use crate::log::{Level, Log};
 use crate::rng::Rng;
 use crate::setup::{Disks, Setup, VmSetup, WALL_MS};
 use crate::store::{Outcome, Store};
 use crate::world::check::Checker;
+use crate::world::host::{Clock, Site};
 
 #[derive(Debug)]
 struct Due(u64, u64, Event);

@@ -14,10 +14,10 @@ use plasmavmc_types::{
 };
 
 use crate::breaks::Break;
-use crate::host::{Qemu, Run};
 use crate::ids;
-use crate::replicas::StorageFault;
 use crate::store::{By, Txn};
+use crate::world::host::{Qemu, Run};
+use crate::world::replicas::StorageFault;
 use crate::world::{Event, World};
 
 /// How long guests may take to power off before their host goes down.

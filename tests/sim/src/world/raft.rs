@@ -24,7 +24,8 @@ impl World {
     }
 
     pub fn has_quorum(&self, member: usize) -> bool {
-        let is_with = |site: &&crate::host::Site| site.voter && site.is_up() && self.connected(member, site.index);
+        let is_with =
+            |site: &&crate::world::host::Site| site.voter && site.is_up() && self.connected(member, site.index);
         let with = self.sites.iter().filter(is_with).count();
         self.sites[member].is_up() && with * 2 > self.voters()
     }
@@ -32,7 +33,7 @@ impl World {
     /// Whether a majority would vote for it. Members that hear a leader refuse.
     fn has_votes(&self, member: usize) -> bool {
         let shortest = self.setup.delays.election.0;
-        let votes = |site: &&crate::host::Site| {
+        let votes = |site: &&crate::world::host::Site| {
             let hears = self.now_ms < site.leader_heard_ms + shortest;
             site.voter && site.is_up() && self.connected(member, site.index) && !hears
         };
@@ -51,7 +52,7 @@ impl World {
                 }
             }
         }
-        let stands = |site: &crate::host::Site| {
+        let stands = |site: &crate::world::host::Site| {
             site.voter
                 && site.is_up()
                 && !site.read_only

@@ -12,7 +12,7 @@ const RESTARTS_IN_MS: u64 = 300;
 impl World {
     pub fn set_back(&mut self, site: usize) {
         let Some(copy) = self.sites[site].copy else { return };
-        let may_know = |other: &crate::host::Site| other.index == site || !other.voter || other.synced > copy;
+        let may_know = |other: &crate::world::host::Site| other.index == site || !other.voter || other.synced > copy;
         if !self.sites.iter().all(may_know) {
             return self.detail(|| "nobody could know: it is not set back".to_owned());
         }
@@ -43,7 +43,7 @@ impl World {
         if !self.breaks(Break::SetBackVotes) {
             return;
         }
-        let votes = |site: &&crate::host::Site| site.voter && site.is_up() && self.connected(leader, site.index);
+        let votes = |site: &&crate::world::host::Site| site.voter && site.is_up() && self.connected(leader, site.index);
         let known = self.sites.iter().filter(votes).map(|site| site.synced).max();
         let Some(known) = known.filter(|known| *known < self.store.last()) else {
             return;

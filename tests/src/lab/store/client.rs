@@ -10,7 +10,7 @@ use chainfire::proto::kv_client::KvClient;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status, Streaming};
 
-use crate::store::history::Guard;
+use crate::lab::history::Guard;
 
 /// The metadata key of the machine-readable reason.
 const REASON: &str = "chainfire-reason";

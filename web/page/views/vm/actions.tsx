@@ -68,7 +68,10 @@ function Migrate({ vms }: { vms: Vm[] }) {
   }
   return (
     <FormDialog title={`Migrate ${namesOf(vms)}`} form={form} action="Migrate" send={send}>
-      <p>Running VMs are live-migrated and keep their memory and connections. If migration fails, the VM keeps running on the source host.</p>
+      <p>
+        Running VMs are live-migrated and keep their memory and connections. If migration fails, the VM keeps running on
+        the source host.
+      </p>
       <Field
         label="Destination host"
         options={[['', 'automatic'], ...targets.map(({ name }) => [name, name] as const)]}

@@ -17,9 +17,7 @@ export interface Display {
 const LOAD = { serial: () => import('./serial'), screen: () => import('./screen') };
 
 const whyEnded = (text: string) =>
-  /protocol error|cannot be reached/.test(text)
-    ? 'The host of this VM is unreachable. Reconnecting…'
-    : sentence(text);
+  /protocol error|cannot be reached/.test(text) ? 'The host of this VM is unreachable. Reconnecting…' : sentence(text);
 
 export function Console({ kind, vm }: { kind: 'serial' | 'screen'; vm: Vm }) {
   const element = useRef<HTMLDivElement>(null);
@@ -44,8 +42,7 @@ export function Console({ kind, vm }: { kind: 'serial' | 'screen'; vm: Vm }) {
         });
         display.value = attach(element.current, socket);
       },
-      () =>
-        (problem.value = 'Failed to load the console. The server may have been upgraded: reload the page.'),
+      () => (problem.value = 'Failed to load the console. The server may have been upgraded: reload the page.'),
     );
     return () => {
       isWanted = false;

@@ -116,7 +116,8 @@ export function Edit({ vm }: { vm: Vm }) {
     seenLabels.current = stored.labels;
     Mistakes.check({
       labels:
-        isStale && `The labels have since been changed to: ${labelsOf(vm).join(', ') || 'none'}. Save again to overwrite them.`,
+        isStale &&
+        `The labels have since been changed to: ${labelsOf(vm).join(', ') || 'none'}. Save again to overwrite them.`,
     });
     await api.vms.updateVm(requestFor(vm, values, changed));
     return named(true).length ? 'Saved. Shut down and start the VM to apply the pending changes.' : 'Saved.';

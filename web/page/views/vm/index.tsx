@@ -86,7 +86,9 @@ const nicText = ({ name, network, mac }: Nic) =>
 function Summary({ vm }: { vm: Vm }) {
   const { spec } = vm;
   const isProtected = vm.leased && (vm.replication?.inSync.length ?? 2) > 1;
-  const failover = isProtected ? 'restarts on another host after a host failure' : 'not protected against a host failure';
+  const failover = isProtected
+    ? 'restarts on another host after a host failure'
+    : 'not protected against a host failure';
   const facts = {
     Address: addresses(vm).join('\n'),
     'Log in': spec?.cloudInit && <code>plasmavmc vm ssh {vm.name}</code>,

@@ -3,8 +3,8 @@
 use plasmavmc_types::{HostMode, OperationKind};
 
 use super::faults::Faults;
-use crate::replicas::StorageFault;
 use crate::world::outside::Outside;
+use crate::world::replicas::StorageFault;
 
 impl Faults<'_> {
     fn reboot(&mut self, site: usize, at_ms: u64, until_ms: u64) {

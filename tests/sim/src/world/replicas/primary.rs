@@ -2,15 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use plasmavmc_core::replicas::owner::{self, Action, Guest, JoinStep};
-use plasmavmc_core::replicas::{Known, record};
+use plasmavmc_core::replicas::owner::{Action, Guest, JoinStep};
+use plasmavmc_core::replicas::{Known, owner, record};
 use plasmavmc_types::{AttemptId, CopiesEpoch, CopyState, Exit, HaPolicy, HostId, PauseCause};
 
 use super::io::{BlockGraph, IoError, Link, Request, Response};
 use super::keeper::{AfterCommit, OpenRequest, Step};
 use super::{ALL_DISKS, BLOCKS, FIRST_DISK};
 use crate::breaks::Break;
-use crate::host::{Qemu, Run};
+use crate::world::host::{Qemu, Run};
 
 const REPLICA_TIMEOUT_MS: u64 = 2000;
 const RETRY_INTERVAL_MS: u64 = 1200;

@@ -17,7 +17,7 @@ use plasmavmc_types::{
     AttemptId, BootId, Epoch, Exit, HostId, Incarnation, InstanceNonce, OperationId, PauseCause, VmId, Volume,
 };
 
-use crate::replicas::{Keeper, StartApproval, Storage};
+use crate::world::replicas::{Keeper, StartApproval, Storage};
 
 /// A clock with its own rate and offset.
 #[derive(Debug, Clone, Copy)]

@@ -110,8 +110,8 @@ fn difference(reading: &Reading, replay: &Replay) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::history::sample::{delete_event, put_event, row};
-    use crate::store::history::{SeenBatch, WatchRun};
+    use crate::lab::history::sample::{delete_event, put_event, row};
+    use crate::lab::history::{SeenBatch, WatchRun};
 
     /// Checks a reading of all keys at a revision against: a=1@1, b=2@2, a deleted @3.
     fn judge(revision: Revision, rows: Vec<KeyValue>) -> Vec<Violation> {

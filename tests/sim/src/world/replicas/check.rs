@@ -19,9 +19,9 @@ use plasmavmc_types::{Copies, CopyState, HostId, Incarnation, PauseCause, VmId};
 
 use super::BLOCKS;
 use super::io::{IoError, Request};
-use crate::host::{Run, Site};
 use crate::store::By;
 use crate::world::World;
+use crate::world::host::{Run, Site};
 
 const NO_LOST_WRITE: &str = "no lost write";
 

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use chainfire::kv::{Revision, Value};
 
-use crate::store::history::op::{Action, Answer, End, Guard, Nanos, Op};
+use crate::lab::history::op::{Action, Answer, End, Guard, Nanos, Op};
 
 /// Interned values: 0 means that the key does not exist, 1 stands for every value that no answer or guard names.
 pub(super) type ValueId = u32;

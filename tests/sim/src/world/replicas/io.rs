@@ -8,7 +8,7 @@ use plasmavmc_types::{AttemptId, CopiesEpoch, PauseCause, VmId};
 
 use super::{BLOCKS, Bitmap};
 use crate::breaks::Break;
-use crate::host::Run;
+use crate::world::host::Run;
 use crate::world::{Event, World};
 
 const REQUEST_INTERVAL_MS: (u64, u64) = (5, 700);

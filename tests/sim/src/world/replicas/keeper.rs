@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use plasmavmc_core::replicas::replica::{self, PoolDisk, is_trusted};
-use plasmavmc_core::replicas::{Known, owner, record};
+use plasmavmc_core::replicas::replica::{PoolDisk, is_trusted};
+use plasmavmc_core::replicas::{Known, owner, record, replica};
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::{ClusterView, revision_of};
 use plasmavmc_types::{CopiesEpoch, HostId, VmId};
@@ -11,9 +11,9 @@ use plasmavmc_types::{CopiesEpoch, HostId, VmId};
 use super::primary::{Primary, Resync};
 use super::storage::{Export, File};
 use crate::breaks::Break;
-use crate::host::{Qemu, Run};
 use crate::store::{By, Outcome, Reply, Txn};
 use crate::world::World;
+use crate::world::host::{Qemu, Run};
 
 const COMMIT_TIMEOUT_MS: u64 = 3000;
 

@@ -1,8 +1,8 @@
 //! Handwritten histories, and a comparison with a search without prunings.
 
 use super::*;
-use crate::store::history::op::{Action, Answer, End, Guard};
-use crate::store::history::sample::{cas, delete, get, op, put, put_action, unknown, value};
+use crate::lab::history::op::{Action, Answer, End, Guard};
+use crate::lab::history::sample::{cas, delete, get, op, put, put_action, unknown, value};
 
 /// Both specifications must give the result `linearizable`.
 fn check(ops: &[Op], linearizable: bool) {
@@ -212,7 +212,7 @@ fn honest(clients: u64, calls: usize, unknown_every: u64, mut random: impl FnMut
         };
         let (action, answer) = match random(8) {
             0..3 => {
-                let row = seen.map(|(text, at)| crate::store::history::sample::row("k", &text, at, at, 1));
+                let row = seen.map(|(text, at)| crate::lab::history::sample::row("k", &text, at, at, 1));
                 (Action::Get, Answer::Row(row))
             }
             3..5 => {

@@ -100,7 +100,7 @@ fn check_order<'a>(run: &'a WatchRun, violations: &mut Vec<Violation>) -> HashSe
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::history::sample::{delete_event, put_event};
+    use crate::lab::history::sample::{delete_event, put_event};
 
     fn run(watcher: &str, from: Revision, batches: &[(&[Event], Revision)]) -> WatchRun {
         let batch = |(events, next): &(&[Event], Revision)| SeenBatch {

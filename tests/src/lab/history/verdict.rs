@@ -92,9 +92,9 @@ fn first_uncovered(history: &History, to: Revision) -> Option<(Revision, Revisio
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::history::reading::Scope;
-    use crate::store::history::sample::{get, put, put_action, put_event, row, unknown};
-    use crate::store::history::{SeenBatch, ViolationKind};
+    use crate::lab::history::reading::Scope;
+    use crate::lab::history::sample::{get, put, put_action, put_event, row, unknown};
+    use crate::lab::history::{SeenBatch, ViolationKind};
 
     fn history(ops: Vec<Op>) -> History {
         let events = vec![put_event("k", "a", 1), chained("b", 2)];

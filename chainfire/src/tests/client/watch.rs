@@ -9,12 +9,11 @@ use futures::{StreamExt, stream};
 use tokio::time::Instant;
 use tonic::Streaming;
 
+use super::attempts::Pauses;
+use super::{Client, check_request_size, kv_client};
 use crate::kv::{Key, KvError, Revision, WatchBatch, WatchStream};
 use crate::proto;
 use crate::wire::{CallKind, error_from_status};
-
-use super::attempts::Pauses;
-use super::{Client, check_request_size, kv_client};
 
 /// A connection that lasted this long counts as working, even if no change arrived.
 const GOOD_CONNECTION: Duration = Duration::from_secs(1);

@@ -47,7 +47,7 @@ fn is_kept(write: &Op, revision: Revision, row: Option<&KeyValue>, ops: &[Op]) -
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::history::sample::{delete, put, put_action, row, unknown};
+    use crate::lab::history::sample::{delete, put, put_action, row, unknown};
 
     fn lost(ops: &[Op], row: Option<KeyValue>) -> bool {
         let mut violations = Vec::new();

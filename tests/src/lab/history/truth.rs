@@ -222,8 +222,8 @@ impl Replay {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::history::SeenBatch;
-    use crate::store::history::sample::{delete, delete_event, put, put_action, put_event, unknown};
+    use crate::lab::history::SeenBatch;
+    use crate::lab::history::sample::{delete, delete_event, put, put_action, put_event, unknown};
 
     fn truth(events: &[Event]) -> Truth {
         let run = WatchRun {

@@ -8,10 +8,9 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
+use super::Client;
 use crate::kv::KvError;
 use crate::wire::{CallKind, error_from_status};
-
-use super::Client;
 
 /// The growing pauses after each round in which every member was tried once.
 const FIRST_PAUSE: Duration = Duration::from_millis(10);

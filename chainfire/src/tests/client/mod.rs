@@ -6,7 +6,6 @@
 //! because it could then be carried out twice.
 
 mod attempts;
-mod cluster;
 mod endpoints;
 mod watch;
 
@@ -14,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use endpoints::Endpoints;
 use prost::Message;
 
 use crate::kv::{
@@ -23,10 +23,6 @@ use crate::proto;
 use crate::proto::kv_client::KvClient;
 use crate::transport::{AddressError, ConnectOptions};
 use crate::wire::{CallKind, MAX_ANSWER_BYTES, MAX_REQUEST_BYTES, get_request};
-
-use endpoints::Endpoints;
-
-pub use cluster::{BackupStream, ClusterError};
 
 /// The timeouts of a client.
 #[derive(Debug, Clone)]
@@ -73,11 +69,6 @@ impl Client {
         Ok(Self {
             inner: Arc::new(Inner { endpoints, options }),
         })
-    }
-
-    /// The addresses passed to [`Client::new`], in the same order.
-    pub fn addresses(&self) -> impl Iterator<Item = &str> {
-        self.inner.endpoints.addresses()
     }
 }
 

@@ -99,9 +99,9 @@ fn check_order(mut points: Vec<Point>, violations: &mut Vec<Violation>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::history::Guard;
-    use crate::store::history::reading::Scope;
-    use crate::store::history::sample::{cas, get, put};
+    use crate::lab::history::Guard;
+    use crate::lab::history::reading::Scope;
+    use crate::lab::history::sample::{cas, get, put};
 
     fn judge(ops: &[Op], readings: &[Reading]) -> Vec<Violation> {
         let mut violations = Vec::new();

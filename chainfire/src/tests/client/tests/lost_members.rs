@@ -6,9 +6,9 @@ use futures::StreamExt;
 use tokio::time::Instant;
 
 use super::{Member, client, client_of, options};
-use crate::client::MAX_REQUEST_BYTES;
 use crate::kv::memory::MemoryKv;
 use crate::kv::{Consistency, Kv, KvError};
+use crate::tests::client::MAX_REQUEST_BYTES;
 use crate::transport;
 
 #[tokio::test]
